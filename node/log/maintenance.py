@@ -30,6 +30,7 @@ from node.store.metadata.policies.topics import maintained_settings
 from node.store.metadata.topics.topic_settings import TopicSettings
 from node.store.replica import codec
 from node.store.replica.due_commands import (
+    due_compactions,
     due_drop,
     due_eviction,
     due_expiry,
@@ -272,7 +273,8 @@ class LeaderMaintenance:
         except CorruptRow as error:
             self.damaged(local, error)
             return False
-        self._propose(local, trim)
+        for command in (trim, *due_compactions(local.store)):
+            self._propose(local, command)
         return is_trim_exhausted(local.store)
 
     def _consumed_by(self, local: LocalReplica) -> Sequence[str]:

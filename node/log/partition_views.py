@@ -222,6 +222,7 @@ def _possible_causes(machine: PartitionMachine, *, was_recovered: bool) -> str:
         "lost with a damaged disk": machine.compaction_serial and was_recovered,
         "aborted with its transaction": machine.transactions.removals,
         "removed by compaction": machine.compaction_serial,
+        "removed by retention": machine.compaction_serial and machine.queues.have_given_up,
         "deleted by a Redis client": machine.compaction_serial and machine.entries.writers,
     }
     return " or ".join(text for text, is_possible in causes.items() if is_possible)

@@ -17,7 +17,7 @@ from node.partition.cleanup.compacted import (
 from node.partition.cleanup.holes import Hole
 from node.partition.commands.mirrors import is_mirrors_own
 from node.partition.mirrors.table import Role
-from node.partition.offset_bits import SettledOffsets
+from node.partition.offset_bits import SettledOffsets, ranges_of
 from node.partition.partition import Partition
 
 
@@ -145,7 +145,10 @@ def compact(machine: Partition, command: c.Compact | c.EndCompaction) -> c.Outco
     deletion = Deletion(machine, base + bits.bit_length(), ())  # No queue needs these records.
     if not (bits and machine.compacted.add(base, bits, stored_bytes)):
         return c.RecordsCompacted(held_records=wanted.bit_count()), ()
-    deletion.count(Cause.COMPACTION, [(base, base + bits.bit_length())])
+    if command.is_retention:
+        deletion.count(Cause.RETENTION, list(ranges_of(base, bits)))
+    else:
+        deletion.count(Cause.COMPACTION, [(base, base + bits.bit_length())])
     compacted = c.RecordsCompacted(records, stored_bytes, wanted.bit_count() - records)
     return compacted, (compacted,)
 

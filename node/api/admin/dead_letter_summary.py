@@ -20,6 +20,7 @@ from node.delivery.dead_letters.letters import Letter, may_be_letter
 from node.delivery.dead_letters.pending import PendingLetters
 from node.delivery.dead_letters.provenance import LetterRecognizer
 from node.partition.offset_bits import lowest, offsets_of
+from node.partition.queues.rows import DeadLetters
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter, topic_deleted
@@ -135,7 +136,8 @@ async def _scan(
 ) -> own.ScanResponse:
     """Tallies a partition's pending dead letters, one batch at a time, until a limit is reached."""
     if request.kept_by:
-        return await _count_kept(KeptLetters(catalog, local, request.kept_by), local.partition)
+        kept = KeptLetters(catalog, local, request.kept_by)
+        return await _count_kept(kept, local.partition, request.position)
     store = local.store
     tally = _Tally()
     deadline = Deadline(STEP_S)
@@ -186,23 +188,37 @@ async def _scan(
     return own.ScanResponse(range=scanned, scanned_bytes=scanned_bytes, summary=tally.finish())
 
 
-async def _count_kept(kept: KeptLetters, partition: int) -> own.ScanResponse:
-    """Tallies all letters that stay in a queue, for which it reads no record."""
+async def _count_kept(kept: KeptLetters, partition: int, position: int) -> own.ScanResponse:
+    """Tallies the letters that stay in a queue, in the rows that begin at `position` or later, for
+    at most one step. It reads no record, so that a client's limit on records spares no letter."""
     tally = _Tally()
-    async for row, bits in paced(kept.rows()):
-        letter = kept.letter_of(row)
-        group = pb.DeadLetterGroup(
-            source_topic=letter.topic,
-            source_subscription=letter.subscription,
-            reason=letter.reason,
-            record_count=bits.bit_count(),
-            first_at_ms=letter.at_ms,
-            last_at_ms=letter.at_ms,
-        )
-        for offset in offsets_of(row.base_offset, lowest(bits, EXAMPLES_MAX)):
-            group.examples.add(partition=partition, offset=offset)
-        tally.add(group)
-    return own.ScanResponse(range=pb.ScannedRange(partition=partition), summary=tally.finish())
+    deadline = Deadline(STEP_S)
+    scanned = pb.ScannedRange(partition=partition)
+    rows = [one for one in kept.rows() if one.row.base_offset >= position]
+    rows.sort(key=lambda one: one.row.base_offset)
+    async for index, staying in paced(enumerate(rows)):
+        base_offset = staying.row.base_offset
+        if index and base_offset > rows[index - 1].row.base_offset and not deadline.left_s():
+            scanned.end_offset = base_offset
+            scanned.remaining_records = sum(one.bits.bit_count() for one in rows[index:])
+            break
+        for failure in kept.failures_of(staying):
+            tally.add(_group_of(kept.letter_of(failure), partition, failure))
+    return own.ScanResponse(range=scanned, summary=tally.finish())
+
+
+def _group_of(letter: Letter, partition: int, failure: DeadLetters) -> pb.DeadLetterGroup:
+    group = pb.DeadLetterGroup(
+        source_topic=letter.topic,
+        source_subscription=letter.subscription,
+        reason=letter.reason,
+        record_count=failure.bits.bit_count(),
+        first_at_ms=letter.at_ms,
+        last_at_ms=letter.at_ms,
+    )
+    for offset in offsets_of(failure.base_offset, lowest(failure.bits, EXAMPLES_MAX)):
+        group.examples.add(partition=partition, offset=offset)
+    return group
 
 
 async def require_kept_letters(

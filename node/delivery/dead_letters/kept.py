@@ -6,6 +6,7 @@ These are the queue's kept letters, and the letters in transit that wait for the
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from heapq import merge, nsmallest
 from itertools import islice
 from operator import itemgetter
@@ -14,7 +15,8 @@ from typing import NamedTuple
 from node.base.records.batches import records_of
 from node.base.rpc.errors import RequestRefused
 from node.delivery.dead_letters.letters import Letter
-from node.partition.offset_bits import first_bit, inclusive_ranges
+from node.partition.offset_bits import first_bit, inclusive_ranges, offsets_of
+from node.partition.queues.queue import Queue
 from node.partition.queues.rows import DeadLetters, numbered
 from node.partition.queues.update import shown_reason
 from node.store.metadata.catalog import TopicCatalog
@@ -23,12 +25,35 @@ from node.store.replica.fetching import Fetcher
 from node.store.replica.local import LocalReplica
 from quorumq.v1.records_pb2 import Record
 
+_CACHED_ROWS_MAX = 32
+
 
 class StayingRow(NamedTuple):
     """Holds a row, and the bits of those of its letters that are not about to leave."""
 
+    row_id: int
     row: DeadLetters
     bits: int
+
+
+class FailureReader:
+    """Looks up how single letters have failed, which a shared row of kept letters does not say."""
+
+    def __init__(self, queue: Queue) -> None:
+        self._queue = queue
+        self._by_row: dict[int, dict[int, DeadLetters]] = {}  # by row id and offset
+
+    def row_at(self, row_id: int, row: DeadLetters, offset: int) -> DeadLetters:
+        """Returns a letter's failure. That is `row` if it is not shared, or the letter has left."""
+        kept = self._queue.kept_letters
+        if row_id in kept.failures and offset not in self._by_row.get(row_id, ()):
+            if len(self._by_row) >= _CACHED_ROWS_MAX:
+                self._by_row = {}
+            failures = kept.failures_of(row_id, self._queue.context.segments)
+            self._by_row[row_id] = {
+                n: one for one in failures for n in offsets_of(one.base_offset, one.bits)
+            }
+        return self._by_row.get(row_id, {}).get(offset, row)
 
 
 class KeptLetters:
@@ -48,18 +73,26 @@ class KeptLetters:
     def rows(self) -> list[StayingRow]:
         waiting = self.queue.dead_letters
         end = waiting.waiting_below
-        rows = [StayingRow(row, numbered(row, (0, end))) for row in waiting.values()] if end else []
-        rows += (StayingRow(row, row.bits) for row in self.queue.kept_letters.values())
+        in_transit = waiting.items() if end else ()
+        rows = [StayingRow(n, row, numbered(row, (0, end))) for n, row in in_transit]
+        rows += (StayingRow(n, row, row.bits) for n, row in self.queue.kept_letters.items())
         return [one for one in rows if one.bits]
 
-    def first(self, count: int, position: int) -> list[tuple[int, DeadLetters]]:
+    def failures_of(self, staying: StayingRow) -> list[DeadLetters]:
+        """Returns the letters of a row, divided by how they have failed."""
+        kept = self.queue.kept_letters
+        if staying.row_id in kept.failures:
+            return kept.failures_of(staying.row_id, self.queue.context.segments)
+        return [replace(staying.row, bits=staying.bits)]
+
+    def first(self, count: int, position: int) -> list[tuple[int, StayingRow]]:
         """Returns the offsets and rows of the first letters from an offset on."""
         starts = []
-        for row, bits in self.rows():
-            skipped = max(0, position - row.base_offset)
-            if rest := bits >> skipped:
+        for one in self.rows():
+            skipped = max(0, position - one.row.base_offset)
+            if rest := one.bits >> skipped:
                 lowest = first_bit(rest)
-                starts.append((row.base_offset + skipped + lowest, rest >> lowest, row))
+                starts.append((one.row.base_offset + skipped + lowest, rest >> lowest, one))
         nearest = nsmallest(count, starts, key=itemgetter(0))
         return list(islice(merge(*(_offsets(*one) for one in nearest), key=itemgetter(0)), count))
 
@@ -87,7 +120,7 @@ class RecordReader:
         return Record.FromString(self._bodies[offset - self._base_offset])
 
 
-def _offsets(base_offset: int, bits: int, row: DeadLetters) -> Iterator[tuple[int, DeadLetters]]:
+def _offsets(base_offset: int, bits: int, row: StayingRow) -> Iterator[tuple[int, StayingRow]]:
     for first, last in inclusive_ranges(base_offset, bits):
         for offset in range(first, last + 1):
             yield offset, row

@@ -43,7 +43,6 @@ from node.delivery.dead_letters.storing import LetterStore, TargetPartition
 from node.delivery.dead_letters.targets import ACTIVEMQ_ROUTE, RouteDigest, digest_of
 from node.delivery.dead_letters.transit import DestinationKey, Outcome, Transit, wait_reason
 from node.delivery.kafka_groups.configs import group_settings
-from node.delivery.queue.leader.dead_letter_progress import RESUMED_ROWS_MAX
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.partition.accounts.account import Cause
 from node.partition.commands import DEAD_LETTERS_MAX, DeadLetterOrigin
@@ -190,11 +189,10 @@ class _QueueMover:
             return
         kept = self._leader.queue.kept_letters
         pause_s = max(_RESUME_EVERY_S, kept.records / _REROUTED_PER_S)
-        row_ids = list(kept)
-        for first in range(0, len(row_ids), RESUMED_ROWS_MAX):
+        for letters in kept.resumptions(list(kept), self._leader.queue.context.segments):
             if len(self._letters) >= SENT_ROWS_MAX or self._pass.has_ended:
                 break
-            await progress.record_resumed(row_ids[first : first + RESUMED_ROWS_MAX])
+            await progress.record_resumed(letters)
             await self._move_present()
         self._resuming = Deadline(pause_s)
 

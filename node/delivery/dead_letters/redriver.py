@@ -37,7 +37,7 @@ from node.base.records.ingest import FEATURES, SCHEDULED, ingest_steps
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.work.pace import in_turns, pause_if_due
-from node.delivery.dead_letters.kept import KeptLetters, RecordReader
+from node.delivery.dead_letters.kept import FailureReader, KeptLetters, RecordReader
 from node.delivery.dead_letters.letters import (
     LIMITS,
     RETURN_PREFIX,
@@ -420,8 +420,9 @@ class Redriver:
         selection = _Selection(wanted, end, kept.queue.subscription_id)
         within = Deadline(_FETCHING_S)
         reader = RecordReader(local)
+        failures = FailureReader(kept.queue)
         candidates = kept.first(_STEP_RECORDS + 1, position)
-        for index, (offset, row) in enumerate(candidates):
+        for index, (offset, (row_id, row, _)) in enumerate(candidates):
             is_full = selection.count >= count_max or selection.size >= _STEP_BYTES
             # A command has a bit for each offset from its first letter on.
             is_far = offset - candidates[0][0] > _KEPT_SPAN_MAX
@@ -431,7 +432,8 @@ class Redriver:
                 break
             is_selected = _next_candidate(local, selected, offset, end) == offset
             if is_selected and (record := await reader.record_at(offset)) is not None:
-                await self._consider(selection, offset, kept.letter_of(row), record)
+                letter = kept.letter_of(failures.row_at(row_id, row, offset))
+                await self._consider(selection, offset, letter, record)
             await pause_if_due()
         return selection
 

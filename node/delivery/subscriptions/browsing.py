@@ -22,6 +22,7 @@ from node.base.filters.selector import Selector, compile_selector
 from node.base.records.batches import records_of
 from node.base.rpc.call import Deadline
 from node.base.work.pace import pause_if_due
+from node.delivery.dead_letters.kept import FailureReader
 from node.delivery.queue.coverage import PacedFilter
 from node.delivery.queue.scheduling.delay import wall_times_ms
 from node.delivery.redis_groups import views as redis_views
@@ -75,6 +76,7 @@ async def browse(
     selector = compile_selector(request.selector) if request.selector else None
     only_letters = list(request.states) == [pb.RECORD_STATE_DEAD_LETTERING]
     fetcher = Fetcher()
+    failures = FailureReader(queue)
     await pause_if_due()
     while scans_left > 0 and deadline.left_s():
         cursor = queue.cursor
@@ -91,9 +93,7 @@ async def browse(
             position = stored.row.next_offset
             scans_left -= stored.row.record_count
             continue
-        end = min(begin + _RECORDS_AT_ONCE, stored.row.next_offset, store.machine.next_offset)
-        if len(rows) == _RECORDS_AT_ONCE:  # Later records may be in rows that were left out.
-            end = min(end, rows[-1].offset + 1)
+        end = _step_end(rows, begin, min(stored.row.next_offset, store.machine.next_offset))
         bodies = records_of(stored.batch)
         unsettled = _unsettled_records(queue, cursor, rows, begin, end)
         for offset in _without_compacted(local, unsettled, begin, end):
@@ -101,12 +101,13 @@ async def browse(
             # The queue has yet to apply its filters from the cursor on. Redriven records skip them.
             if offset >= cursor and not columns.subscription_id and await filters.excludes(body):
                 continue
-            shown = pb.BrowsedRecord(
-                partition=local.partition, offset=offset, append_time_ms=stored.row.append_time_ms
-            )
+            shown = pb.BrowsedRecord(partition=local.partition, offset=offset)
+            shown.append_time_ms = stored.row.append_time_ms
             row_id, row, holder = unsettled[offset]
             if offset >= cursor:
                 row = _future_row(stored.row, columns, offset, store.clock.cluster_ms())
+            elif isinstance(row, DeadLetters):
+                row = failures.row_at(row_id, row, offset)
             _set_state(shown, queue, row_id, row, holder)
             if await _is_wanted(request, selector, shown, body):
                 shown.entry_id = shown_id(store, stored.row, offset)
@@ -121,6 +122,14 @@ async def browse(
         await pause_if_due()
     response.next_page_token = str(position)
     return response
+
+
+def _step_end(rows: list[_RowStart], begin: int, batch_end: int) -> int:
+    """Returns the offset before which one step stops listing a batch."""
+    end = min(begin + _RECORDS_AT_ONCE, batch_end)
+    if len(rows) == _RECORDS_AT_ONCE:  # Later records may be in rows that were left out.
+        return min(end, rows[-1].offset + 1)
+    return end
 
 
 def _without_compacted(

@@ -1,4 +1,5 @@
 """Tracks the offsets whose records key compaction (machine version 8) or an abort has removed.
+Among many kept dead letters, retention adds to them too (scattered.py).
 
 The set is replicated state. Reads, queues and counts follow it at once, and each replica frees the
 disk space later. Offsets are divided into *chunks* of CHUNK_OFFSETS. A *piece* describes one chunk,

@@ -43,17 +43,12 @@ class ConsumedBatches:
     def find(
         self,
         machine: PartitionMachine,
-        subscription_ids: Sequence[str],
+        removable: RemovableRecords,
         batch_at: FindBatch,
         *,
         first_offset: int,
-        expired_end: int = 0,
-        delayed: Mapping[int, int] | None = None,
     ) -> tuple[Hole, ...]:
-        """Returns removable batches from `first_offset` on, but never the last batch. Below
-        `expired_end`, only pending dead letters and the `delayed` records, which are given as bits
-        by block number, are needed."""
-        removable = _RemovableRecords(machine, subscription_ids, expired_end, delayed or {})
+        """Returns removable batches from `first_offset` on, but never the last batch."""
         end = min(removable.end, machine.stable_offset, machine.next_offset - 1)
         begin = max(first_offset, self._resume_offset)
         removable_ranges = self._scan(machine, removable, begin, end)
@@ -63,7 +58,7 @@ class ConsumedBatches:
         return tuple(sorted(holes))
 
     def _scan(
-        self, machine: PartitionMachine, removable: _RemovableRecords, begin: int, end: int
+        self, machine: PartitionMachine, removable: RemovableRecords, begin: int, end: int
     ) -> list[OffsetRange]:
         """Returns the removable ranges within the limits of one scan, and notes where to resume."""
         self._resume_offset = begin + _OFFSETS_PER_SCAN if end - begin > _OFFSETS_PER_SCAN else 0
@@ -103,9 +98,13 @@ def _length(offset_range: OffsetRange) -> int:
     return end - first
 
 
-class _RemovableRecords:
+class RemovableRecords:
     """Lists the records that all the subscriptions have settled, that are too old, or that were
-    redriven. All of them lie below `end`."""
+    redriven. All of them lie below `end`.
+
+    Below `expired_end`, only dead letters and the `delayed` records, which are given as bits by
+    block number, are needed. With `skips_compacted`, records that are already removed are left out.
+    """
 
     def __init__(
         self,
@@ -113,7 +112,10 @@ class _RemovableRecords:
         subscription_ids: Sequence[str],
         expired_end: int,
         delayed: Mapping[int, int],
+        *,
+        skips_compacted: bool = False,
     ) -> None:
+        self._compacted = machine.compacted if skips_compacted else None
         queue_by_id = {name: machine.queues.get(name) for name in subscription_ids}
         self._queues = [queue for queue in queue_by_id.values() if queue is not None]
         stream_positions = [
@@ -138,7 +140,13 @@ class _RemovableRecords:
         consumed |= _below(self._expired_end, number) & ~self._delayed.get(number, 0)
         if self._departed is not None:
             consumed |= self._departed.block(number)
-        return consumed & ~self._dead_letters.get(number, 0)
+        if self._compacted:
+            consumed &= ~self._compacted.bits(number * BLOCK_OFFSETS, BLOCK_OFFSETS)
+        return consumed & ~self.letters(number)
+
+    def letters(self, number: int) -> int:
+        """Returns the dead letters of a block."""
+        return self._dead_letters.get(number, 0)
 
 
 def _below(end: int, number: int) -> int:
@@ -147,7 +155,7 @@ def _below(end: int, number: int) -> int:
 
 
 def _ranges(
-    machine: PartitionMachine, removable: _RemovableRecords, begin: int, end: int
+    machine: PartitionMachine, removable: RemovableRecords, begin: int, end: int
 ) -> Iterator[OffsetRange]:
     """Yields the maximal ranges of removable records that are still stored."""
     for stored_first, stored_end in _between_holes(machine, begin, end):

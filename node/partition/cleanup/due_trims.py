@@ -12,9 +12,10 @@ from dataclasses import dataclass
 from itertools import takewhile
 from typing import NamedTuple
 
-from node.partition.cleanup.consumed import ConsumedBatches
+from node.partition.cleanup.consumed import ConsumedBatches, RemovableRecords
 from node.partition.cleanup.retention import FindBatch, first_offset_by_bytes, first_offset_by_time
-from node.partition.commands import Stamp, Trim
+from node.partition.cleanup.scattered import ScatteredRecords, has_scattered_letters
+from node.partition.commands import Compact, Stamp, Trim
 from node.partition.machine import PartitionMachine
 from node.partition.offset_bits import BLOCK_OFFSETS, by_block, inclusive_ranges
 
@@ -135,18 +136,21 @@ class DueTrims:
 
     Each call of `next` does bounded work, and continues where the previous one stopped.
     `is_partial` means that old batches remain unchecked, so the caller should call again soon.
+    `compactions` are due together with the last result, and remove records among kept letters.
     """
 
     def __init__(self, scan: ScanBatches) -> None:
         self.is_partial = False
+        self.compactions: list[Compact] = []
         self._scan = scan
+        self._scattered = ScatteredRecords()
         self._consumed = ConsumedBatches()
         self._delayed = DelayedBatches()
 
     @property
     def is_exhausted(self) -> bool:
         """Whether the last call of `next` has checked the whole partition, and found no hole."""
-        return self._consumed.is_exhausted and not self.is_partial
+        return self._consumed.is_exhausted and self._scattered.is_exhausted and not self.is_partial
 
     def _scan_aged(self, machine: PartitionMachine, batch_at: FindBatch, cutoff_ms: int) -> int:
         """Checks more of the batches that are too old by append time for delayed records.
@@ -206,14 +210,17 @@ class DueTrims:
             if queue.kept_letters:
                 first_offset = min(first_offset, _lowest_offset(queue.kept_letters.blocks))
         first_offset = max(first_offset, machine.first_offset)
-        holes = self._consumed.find(
-            machine,
-            consumed_by,
-            batch_at,
-            first_offset=first_offset,
-            expired_end=expired_end,
-            delayed=delayed,
+        is_scattered = has_scattered_letters(machine) and not machine.compacted.is_full
+        removable = RemovableRecords(
+            machine, consumed_by, expired_end, delayed, skips_compacted=is_scattered
         )
+        if is_scattered:
+            self.compactions = self._scattered.find(machine, removable, stamp, batch_at)
+        else:
+            self.compactions = []
+            self._scattered = ScatteredRecords()
+        holes_from = max(first_offset, self._scattered.clean_below)
+        holes = self._consumed.find(machine, removable, batch_at, first_offset=holes_from)
         is_due = holes or first_offset > machine.first_offset
         return Trim(stamp, first_offset, holes) if is_due else None
 

@@ -48,6 +48,10 @@ class Holes:
     def __iter__(self) -> Iterator[Hole]:
         return iter(self._holes)
 
+    @property
+    def is_full(self) -> bool:
+        return len(self._holes) >= HOLES_MAX
+
     def add(self, hole: Hole) -> bool:
         """Adds a hole. Returns False if it overlaps another or would exceed HOLES_MAX."""
         holes = self._holes

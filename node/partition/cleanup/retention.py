@@ -25,6 +25,11 @@ class BatchLocation(NamedTuple):
     entry_index: int
     is_block: bool = False
 
+    def bytes_below(self, offset: int) -> int:
+        """Estimates the `start_bytes` of an offset in the batch."""
+        share = max(0, offset - self.base_offset) / (self.next_offset - self.base_offset)
+        return self.start_bytes + int(self.stored_bytes * min(1, share))
+
 
 # Returns the batch that holds an offset, or else the next one, or None beyond the last.
 FindBatch = Callable[[int], BatchLocation | None]

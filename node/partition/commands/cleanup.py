@@ -32,11 +32,15 @@ class Trimmed(Reply):
 @dataclass(slots=True)
 class Compact(Command):
     """Removes the records in `bits` from the chunk that begins at `base_offset`, except those that
-    are not `PartitionMachine.removable`. `stored_bytes` is their share of their batches."""
+    are not `PartitionMachine.removable`. `stored_bytes` is their share of their batches.
+
+    From machine version 30 on, `is_retention` marks records that go as a Trim would remove them.
+    """
 
     base_offset: int
     bits: int
     stored_bytes: int
+    is_retention: bool = False
 
 
 @dataclass(slots=True)

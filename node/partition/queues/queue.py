@@ -49,8 +49,10 @@ from node.partition.queues.rows import (
     among,
     below,
     numbered,
+    overlap,
     within,
 )
+from node.partition.queues.stored_failures import SegmentStore, decode_failures
 from node.partition.queues.tables import (
     DeadLetterTable,
     LeaseTable,
@@ -104,6 +106,7 @@ class QueueContext:
     transaction_changes: TransactionChanges = field(default_factory=TransactionChanges)
     # The store takes these for the event log, by subscription and cause. They are not replicated.
     unreported: dict[tuple[str, Cause], int] = field(default_factory=dict, compare=False)
+    segments: SegmentStore | None = field(default=None, compare=False)  # set by the store
 
     def count_removed(
         self,
@@ -439,16 +442,18 @@ class Queue:
             if bits := numbered(row, numbers):
                 letters.remove(row_id, row, bits)
                 self.settled.add(row.base_offset, bits)
-                self.kept_letters.keep(row, bits)
+                self.kept_letters.keep(row, bits, self.context.segments)
 
-    def resume_dead_letters(self, row_ids: Sequence[int]) -> None:
-        """Applies `QueueUpdate.resumed_letters`."""
+    def resume_dead_letters(self, encoded: bytes) -> None:
+        """Applies `QueueUpdate.resumed_letters`. Letters that have left since are ignored."""
         kept = self.kept_letters
-        for row_id in row_ids:
-            if (row := kept.get(row_id)) is not None:
-                kept.remove(row_id, row, row.bits)
-                kept.resumed_records += row.bits.bit_count()
-                self.dead_letters.add(replace(row, first_number=self.dead_letters.next_number))
+        for row_id, failure in decode_failures(encoded):
+            row = kept.get(row_id)
+            if row is not None and (bits := overlap(failure, row.base_offset, row.bits)):
+                kept.remove(row_id, row, overlap(row, failure.base_offset, bits))
+                kept.resumed_records += bits.bit_count()
+                number = self.dead_letters.next_number
+                self.dead_letters.add(replace(failure, bits=bits, first_number=number))
 
     def remove_letters(
         self,

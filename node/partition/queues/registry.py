@@ -1,8 +1,8 @@
 """Holds the queue subscriptions of a partition, and writes them to checkpoints.
 
-The segments are `queues/<number>/core`, `/dropped`, `/presence`, `/resumed`, `/route`,
-`/rows/<block>`, `/sessions`, `/settled/<block>`, `/totals` and `/group/...`. Only changed ones are
-written, so a lease that lasts for hours is written once.
+The segments are `queues/<number>/core`, `/dropped`, `/failures/<row id>`, `/presence`, `/resumed`,
+`/route`, `/rows/<block>`, `/sessions`, `/settled/<block>`, `/totals` and `/group/...`. Only changed
+ones are written, so a lease that lasts for hours is written once.
 
 `freeze` returns each changed segment with a function that encodes it later, or with None if the
 checkpoint must delete it.
@@ -70,6 +70,11 @@ class Queues:
 
     def __len__(self) -> int:
         return len(self._queues)
+
+    @property
+    def have_given_up(self) -> bool:
+        """Whether a queue has had dead letters, among which retention may remove single records."""
+        return any(queue.given_up_records for queue in self)
 
     def get(self, subscription_id: str) -> Queue | None:
         return self._queues.get(self._numbers.get(subscription_id, 0))
@@ -149,6 +154,7 @@ class Queues:
             queue.has_changed = True
             queue.sessions.has_changed = True
             queue.settled.mark_all_changed()
+            queue.kept_letters.failures.mark_all_changed()
             if queue.group is not None:
                 queue.group.mark_all_changed()
             for table in queue.tables:
@@ -188,6 +194,8 @@ class Queues:
             queue.sessions.presence.update(presence)
         elif kind == b"dropped":
             queue.dropped = DroppedRecords(*SegmentReader(name, data).numbers(_DROPPED))
+        elif kind == b"failures":
+            queue.kept_letters.failures.restore(name, int(block, 16), data)
         elif kind == b"resumed":
             (queue.kept_letters.resumed_records,) = SegmentReader(name, data).numbers(_NUMBER)
         elif kind == b"route":
@@ -245,6 +253,8 @@ def _freeze(queue: Queue, stored: dict[bytes, None]) -> list[FrozenSegment]:
             frozen.append((prefix + b"presence", lambda: presence))
         elif prefix + b"presence" in stored:
             frozen.append((prefix + b"presence", None))
+    kept = queue.kept_letters
+    frozen += kept.failures.freeze(prefix + b"failures/", kept, queue.context.segments)
     frozen += queue.settled.freeze(prefix + b"settled/")
     if queue.group is not None:
         frozen += queue.group.freeze(prefix + b"group/")

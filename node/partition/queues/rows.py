@@ -338,7 +338,7 @@ _DELIVERY_TIMES = struct.Struct("<QQ")
 _DEADLINE = struct.Struct("<QI")  # log time, bytes of bits
 
 
-def encode_rows(rows: list[tuple[int, Row]]) -> bytes:
+def encode_rows(rows: Sequence[tuple[int, Row]]) -> bytes:
     """Encodes the rows in the order of their ids."""
     parts = [VERSION_BYTE]
     for row_id, row in sorted(rows, key=itemgetter(0)):

@@ -306,4 +306,4 @@ class QueueUpdate:
 
     # From machine version 30 on (kept_letters.py):
     kept_letters: tuple[int, ...] = ()  # Column: (first number, end number).
-    resumed_letters: tuple[int, ...] = ()  # ids of rows of kept letters
+    resumed_letters: bytes = b""  # their failures under the ids of their rows, by `encode_rows`

@@ -340,7 +340,7 @@ def _decode_update(body: pb.QueueTurn) -> QueueUpdate:
         elif name == "letter_route":
             key = value.routing_key if value.HasField("routing_key") else None
             value = LetterRoute(value.exchange, key, value.end_number)
-        elif not isinstance(value, (int, str)):
+        elif not isinstance(value, (int, str, bytes)):
             value = tuple(value)
         setattr(update, name, value)
     return update

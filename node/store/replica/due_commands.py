@@ -20,6 +20,7 @@ from node.partition.cleanup.due_trims import BatchDue, DueTrims
 from node.partition.commands import (
     EXPIRE_PRODUCERS_MAX,
     PRODUCERS_MAX,
+    Compact,
     DropPositions,
     ExpireProducers,
     Trim,
@@ -91,6 +92,12 @@ def _due_times(store: PartitionStore, offset: int) -> Iterator[BatchDue]:
     if store.remote is not None:
         yield from store.remote.due_times(offset)
     yield from map(batch_due, store.live_rows(max(offset, store.machine.remote.end_offset)))
+
+
+def due_compactions(store: PartitionStore) -> Sequence[Compact]:
+    """Returns what the last `due_trim` has found among kept dead letters, to propose after it."""
+    trims = store.scans.trims
+    return () if trims is None else trims.compactions
 
 
 def is_trim_partial(store: PartitionStore) -> bool:

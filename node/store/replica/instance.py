@@ -45,12 +45,14 @@ from node.partition.commands import (
 )
 from node.partition.machine import PartitionMachine
 from node.partition.partial import PartialMachine
+from node.partition.queues.stored_failures import LEFT_IN_STORE, is_failures_segment
 from node.partition.state import FrozenPartition, UnknownFormat
 from node.partition.time_corrections import TimeCorrections
 from node.store.replica.instance_index import InstanceIndex
 from node.store.replica.retained_entries import REFERENCED_BYTES_MIN, Reference
 from node.store.replica.shared_entries import ADDRESS, FOR_INSTANCE
 from node.store.replica.store import PartitionStore
+from node.store.replica.stored_segments import StoredSegments
 from node.store.storage import keys
 from node.store.storage.record_index import RecordRow
 from node.v1.shared_pb2 import InstanceHead
@@ -104,10 +106,11 @@ class InstanceStore(PartitionStore):
 
     def __init__(self, number: int, head: InstanceHead, pages: Pages, **arguments: Any) -> None:
         self.saved = _saved_segments(head)
-        read = partial(_paged_segment, number, pages.get)
+        read = partial(_loaded_segment, number, pages.get)
         machine = PartialMachine(head.applied_index, self.saved, read)
         super().__init__(is_only_partition=True, machine=machine, **arguments)
         self.number = number
+        self._pages = pages
         self.was_read = head.applied_index > 0  # It was loaded from disk, and is not new.
         self.recoveries = head.recoveries  # the group's forced recoveries that it has applied
         self.saved_bytes = head.saved_bytes  # `disk_bytes` as the stored head has it
@@ -147,6 +150,11 @@ class InstanceStore(PartitionStore):
         """Restores the remaining tables. Raises CorruptRow or UnknownFormat."""
         if isinstance(self.machine, PartialMachine):
             self.machine = self.machine.completed()
+            self._attach_segments()
+
+    def _attach_segments(self) -> None:
+        read = partial(_stored_segment, self.number, self.saved, self._pages)
+        self.machine.queues.context.segments = StoredSegments(read, self._pages.request_checkpoint)
 
     def apply_command(
         self,
@@ -331,6 +339,16 @@ def _saved_segments(head: InstanceHead) -> dict[bytes, bytes | None]:
     saved: dict[bytes, bytes | None] = dict(zip(head.names, head.segments, strict=True))
     saved.update(dict.fromkeys(head.paged_names))
     return saved
+
+
+def _stored_segment(
+    number: int, saved: Mapping[bytes, bytes | None], pages: Pages, name: bytes
+) -> bytes | None:
+    return saved.get(name) or pages.get(segment_name(number, name))
+
+
+def _loaded_segment(number: int, read_page: ReadPage, name: bytes) -> bytes:
+    return LEFT_IN_STORE if is_failures_segment(name) else _paged_segment(number, read_page, name)
 
 
 def _paged_segment(number: int, read_page: ReadPage, name: bytes) -> bytes:

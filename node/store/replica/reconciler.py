@@ -33,6 +33,7 @@ from node.store.replica.identity import ReplicaIdentity, put_identity, read_iden
 from node.store.replica.local import LocalReplica, LocalReplicas
 from node.store.replica.shared_store import SharedStore
 from node.store.replica.store import PartitionStore
+from node.store.replica.stored_segments import StoredSegments
 from node.store.storage import keys
 from node.store.storage.checkpoints import CheckpointStore
 from node.store.storage.deleting import delete_all
@@ -167,6 +168,7 @@ class ReplicaReconciler:
         log = await RaftLog.open(self._engine, row.group_id, self._tail_budget)
         checkpoints = CheckpointStore(self._engine, row.group_id, self._on_damage)
         store = self._new_store(row, log, checkpoints, self._replicas.attention)
+        store.segments = StoredSegments(checkpoints.segment, checkpoints.request_checkpoint)
         group = self._cluster.create_replica(
             group_id=row.group_id,
             replica_id=replica_id,

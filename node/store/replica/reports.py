@@ -6,7 +6,15 @@ from dataclasses import dataclass
 
 from node.base.counters import NodeCounters
 from node.partition.accounts.account import Cause
-from node.partition.commands import Append, Command, Effect, RecordsCompacted, Trim, Trimmed
+from node.partition.commands import (
+    Append,
+    Command,
+    Compact,
+    Effect,
+    RecordsCompacted,
+    Trim,
+    Trimmed,
+)
 from node.partition.machine import PartitionMachine
 from node.store.replica.attention import Attention
 
@@ -21,7 +29,10 @@ class LeaderReports:
 
     def removal(self, command: Command, effect: Effect) -> None:
         """Reports trimmed or compacted records. A purge is reported by the node of its caller."""
-        if type(effect) is RecordsCompacted:
+        if type(effect) is RecordsCompacted and type(command) is Compact and command.is_retention:
+            self.counters.trimmed_records += effect.records
+            self.attention.on_removal(effect.records, self.group_id, "", Cause.RETENTION)
+        elif type(effect) is RecordsCompacted:
             self.counters.compacted_records += effect.records
             self.counters.compacted_bytes += effect.stored_bytes
         elif type(effect) is Trimmed and effect.records:

@@ -68,6 +68,7 @@ from node.store.replica.records import PartitionRecords
 from node.store.replica.remote_part import RemotePart
 from node.store.replica.reports import LeaderReports
 from node.store.replica.rows import index_row
+from node.store.replica.stored_segments import StoredSegments, without_failures
 from node.store.replica.tiered import Tiered, Tiering
 from node.store.storage import keys
 from node.store.storage.reclaim_mark import ReclaimMark
@@ -112,6 +113,7 @@ class PartitionStore(PartitionRecords):
     """
 
     differences: Differences | None = None
+    segments: StoredSegments | None = None  # If set before a restore, some state stays on disk.
     _has_own_log = True  # An instance of a shared group has none.
 
     # The dictionary of each store would take 1.3 KB more if a subclass exceeded 30 attributes.
@@ -247,8 +249,12 @@ class PartitionStore(PartitionRecords):
     def _follow_time_change(self, command: Command) -> None:
         if isinstance(command, FinishImport | FinishCopy | Promote):
             self.clock.continue_from(self.machine)  # It has the times of a backup or a source now.
+            self._attach_segments()
         if isinstance(command, CorrectTime | FinishCopy | Promote):
             self._follow_corrections()
+
+    def _attach_segments(self) -> None:
+        self.machine.queues.context.segments = self.segments
 
     def _follow_corrections(self) -> None:
         """Discards what was derived from the former append times."""
@@ -356,15 +362,19 @@ class PartitionStore(PartitionRecords):
         if meta is None:
             self._adopt(None, PartitionMachine(self._first_machine_version))
         else:
-            self._adopt(meta, PartitionMachine.restored(meta.index, segments))
+            self._adopt(meta, PartitionMachine.restored(meta.index, self._to_restore(segments)))
 
     def load(self, meta: CheckpointMeta, segments: Iterable[tuple[bytes, bytes]]) -> Loading:
-        for machine in PartitionMachine.restoring(meta.index, segments):
+        for machine in PartitionMachine.restoring(meta.index, self._to_restore(segments)):
             yield None if machine is None else partial(self._adopt, meta, machine)
+
+    def _to_restore(self, segments: Iterable[tuple[bytes, bytes]]) -> Iterable[tuple[bytes, bytes]]:
+        return segments if self.segments is None else without_failures(segments)
 
     def _adopt(self, meta: CheckpointMeta | None, machine: PartitionMachine) -> None:
         """Replaces the machine with a restored one, and resets all that was derived from it."""
         self.machine = machine
+        self._attach_segments()
         self._reclaimer.restore(meta, machine)
         former = self.remote
         if former is not None:

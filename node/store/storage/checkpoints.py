@@ -116,6 +116,15 @@ class CheckpointStore:
         for name in names:
             yield name, self._read(reader, keys.segment_key(self._prefix, generations[name], name))
 
+    def segment(self, name: bytes) -> bytes | None:
+        """Returns one segment of the active checkpoint, if it has it. Raises CorruptCheckpoint."""
+        if (generation := self._manifest.segments.get(name)) is None:
+            return None
+        return self._read(self._engine, keys.segment_key(self._prefix, generation, name))
+
+    def request_checkpoint(self) -> None:
+        self.is_checkpoint_requested = True
+
     def page_key(self, name: bytes, reader: EngineReader | None = None) -> bytes:
         """Returns the engine's key of a page whose name holds no text of users. It is valid until
         the next catch-up."""

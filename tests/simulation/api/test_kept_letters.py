@@ -11,6 +11,7 @@ from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import queues_pb2 as pb
 from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import declared, numbers
+from tests.simulation.api.kept import browsed, fail_each, state_of
 from tests.simulation.api.letters import (
     AT_MOST_ONCE,
     REJECT,
@@ -27,25 +28,6 @@ from tests.simulation.api.letters import (
 from tests.simulation.policies.harness import set_policy
 
 pytestmark = pytest.mark.longer
-
-
-def state_of(queue):
-    machine = queue.cluster.brokers()[0].router.local(queue.group_id).store.machine
-    return machine, next(iter(machine.queues))
-
-
-async def fail_each(queue, records):
-    for number, record in enumerate(records):
-        await queue.publish(record)
-        await queue.settle(await queue.get(wait_ms=1_000), dead_letter={"reason": f"r{number}"})
-
-
-async def browsed(queue):
-    request = admin.BrowseRecordsRequest(
-        topic=queue.name, subscription="queue", states=[admin.RECORD_STATE_DEAD_LETTERING]
-    )
-    page = await queue.api.admin.browse_records(request, ANYONE)
-    return [(one.record.value, one.dead_letter_reason) for one in page.records]
 
 
 @pytest.mark.parametrize("reason", ["", "bad input", "rejected", "%expired", "%undeliverable"])
@@ -153,7 +135,6 @@ def few_rows(monkeypatch):
     monkeypatch.setattr(mover, "SENT_ROWS_MAX", 6)
     monkeypatch.setattr(queue_module, "LETTER_ROWS_MAX", 14)
     monkeypatch.setattr(kept_letters, "DETAILED_ROWS_MAX", 1)
-    monkeypatch.setattr(kept_letters, "ROWS_WITH_REASONS_MAX", 2)
 
 
 @pytest.mark.usefixtures("few_rows")

@@ -5,12 +5,11 @@ import asyncio
 import pytest
 
 from node.delivery.dead_letters import redriver
-from quorumq import methods
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.records_pb2 import Record
-from tests.simulation.admin_harness import ask
-from tests.simulation.api.adapters import ANYONE, with_api
+from tests.simulation.api.adapters import with_api
 from tests.simulation.api.declared import Declared, declared, numbers
+from tests.simulation.api.kept import begin, reasons, redriven
 from tests.simulation.api.letters import create, into, outcomes, restart
 from tests.simulation.api.secured import refused, secured
 from tests.simulation.consume.redrive_harness import ended
@@ -28,27 +27,6 @@ async def keeping(queue, count=6):
     await queue.settle(delivered[1::2], dead_letter={"reason": "odd"})
     await asyncio.sleep(1)
     return queue
-
-
-async def begin(queue, **wanted):
-    if "selection" not in wanted:
-        wanted["dead_letter_topic"] = queue.name
-    request = admin.RedriveRequest(kept_by=queue.subscription, **wanted)
-    return (await ask(queue.cluster, queue.via, methods.REDRIVE, request)).operation
-
-
-async def redriven(queue, **wanted):
-    operation = await ended(queue.cluster, await begin(queue, **wanted))
-    assert operation.state == admin.OPERATION_STATE_SUCCEEDED, operation
-    return operation.steps_done
-
-
-async def reasons(queue):
-    request = admin.SummarizeDeadLettersRequest(
-        dead_letter_topic=queue.name, kept_by=queue.subscription
-    )
-    summary = await queue.api.admin.summarize_dead_letters(request, ANYONE)
-    return {group.reason: group.record_count for group in summary.groups}
 
 
 @TARGETS

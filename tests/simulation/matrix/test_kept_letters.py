@@ -4,6 +4,8 @@ import asyncio
 
 import pytest
 
+from node.partition.cleanup import scattered
+from node.partition.queues import kept_letters, stored_failures
 from node.protocols.amqp import methods as m
 from tests.simulation.amqp.harness import with_amqp
 from tests.simulation.api.declared import Declared, declared
@@ -60,34 +62,50 @@ async def test_a_policy_makes_any_subscription_drop_its_dead_letters(cluster):
     assert (state.done_below, state.dead_letter_records) == (1, 0)
 
 
-async def keep_two(site, placement):
+@pytest.fixture
+def small_limits(monkeypatch):
+    """Makes a few letters keep their reasons on disk, and have the records among them removed."""
+    monkeypatch.setattr(kept_letters, "DETAILED_ROWS_MAX", 1)
+    monkeypatch.setattr(stored_failures, "UNSAVED_BYTES_MAX", 1)
+    monkeypatch.setattr(scattered, "KEPT_LETTERS_MIN", 1)
+
+
+async def keep_some(site, placement):
     await create_queue(site, "t", placement)
-    await send(site, "t", range(5))
-    await finish(site, "t", 2, "dead_letter")
-    await finish(site, "t", 3)
+    await site.client.admin.alter_topic("t", retention_consumed=True, allow_data_loss=True)
+    await send(site, "t", range(8))
+    for number in range(4):
+        (one,) = await site.client.pull("t", "queue", 1, wait_ms=5_000)
+        await site.client.settle([one.receipt], "dead_letter", reason=f"r{number}")
+        await finish(site, "t", 1)
     await asyncio.sleep(60)
 
 
-async def redriven_values(client):
+async def check_letters(client):
+    summary = await client.admin.summarize_dead_letters("t", kept_by="queue")
+    assert sorted(group.reason for group in summary.groups) == ["r0", "r1", "r2", "r3"]
     await client.admin.redrive("t", kept_by="queue")
     await asyncio.sleep(5)
-    return [one.record.value for one in await client.pull("t", "queue", 10)]
+    values = [one.record.value for one in await client.pull("t", "queue", 10)]
+    assert values == [b"0", b"2", b"4", b"6"]
 
 
+@pytest.mark.usefixtures("small_limits")
 @PLACEMENTS
 @with_backups(nodes=1)
 async def test_a_backup_has_the_kept_letters(scene, *, placement):
-    await keep_two(scene, placement)
+    await keep_some(scene, placement)
     await scene.create()
     async with scene.restored() as client:
-        assert await redriven_values(client) == [b"0", b"1"]
+        await check_letters(client)
 
 
+@pytest.mark.usefixtures("small_limits")
 @PLACEMENTS
 @two_sites(nodes=1)
 async def test_a_promoted_standby_has_the_kept_letters(source, standby, *, placement):
     await standby.mirror()
-    await keep_two(source, placement)
+    await keep_some(source, placement)
     await standby.caught_up()
     await standby.promote()
-    assert await redriven_values(standby.client) == [b"0", b"1"]
+    await check_letters(standby.client)

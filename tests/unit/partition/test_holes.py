@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from node.partition.cleanup.consumed import ConsumedBatches
+from node.partition.cleanup.consumed import ConsumedBatches, RemovableRecords
 from node.partition.cleanup.due_trims import DueTrims
 from node.partition.cleanup.holes import HOLES_MAX, Hole, Holes
 from node.partition.cleanup.retention import BatchLocation
@@ -114,6 +114,12 @@ class Partition:
         return self.machine.live_offset(batch.base_offset) >= batch.next_offset
 
 
+def find_holes(consumed, partition, *subscriptions):
+    machine = partition.machine
+    removable = RemovableRecords(machine, subscriptions, 0, {})
+    return consumed.find(machine, removable, partition.batch_at, first_offset=machine.first_offset)
+
+
 @pytest.mark.longer
 @pytest.mark.parametrize("seed", tiered(range(40), quick=2))
 def test_batches_go_that_all_subscriptions_are_done_with_and_no_others(seed: int) -> None:
@@ -133,9 +139,7 @@ def test_batches_go_that_all_subscriptions_are_done_with_and_no_others(seed: int
                 if until > at:
                     partition.settle(name, at, until - at)
                 at = until + 1
-        holes = consumed.find(
-            machine, ("one", "two", "stream"), partition.batch_at, first_offset=machine.first_offset
-        )
+        holes = find_holes(consumed, partition, "one", "two", "stream")
         partition.apply(Trim(NOW, 0, holes))
     for batch in partition.batches:
         offsets = range(batch.base_offset, batch.next_offset)
@@ -147,9 +151,7 @@ def test_batches_go_that_all_subscriptions_are_done_with_and_no_others(seed: int
     first = partition.batch_at(0)
     assert first is not None
     assert machine.stored_bytes_ever - first.start_bytes == sum(b.stored_bytes for b in left)
-    assert not consumed.find(
-        machine, ("one", "two", "stream"), partition.batch_at, first_offset=machine.first_offset
-    )
+    assert not find_holes(consumed, partition, "one", "two", "stream")
 
 
 @pytest.mark.parametrize("seed", tiered(range(20), quick=5))
@@ -213,7 +215,7 @@ def test_dead_letters_that_left_go_though_older_ones_stay() -> None:
     for batch in others:
         count = batch.next_offset - batch.base_offset
         partition.apply(Redrive(NOW, 1, batch.base_offset, (1 << count) - 1, "", "", 0))
-    holes = consumed.find(partition.machine, (), partition.batch_at, first_offset=0)
+    holes = find_holes(consumed, partition)
     partition.apply(Trim(NOW, 0, holes))
     assert [batch for batch in partition.batches if not partition.is_gone(batch)] == [first, last]
 

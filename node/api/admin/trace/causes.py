@@ -43,7 +43,7 @@ def deleter_of(machine: Partition, offset: int) -> str:
     is_known = machine.has_accounts and offset >= deletions.complete_from
     causes = ["retention"]
     if machine.compacted.bits(offset, 1):
-        causes = ["compaction"]
+        causes = ["compaction", "retention"] if machine.queues.have_given_up else ["compaction"]
         if machine.transactions.removals:
             causes.append("the abort of its transaction")
     elif not is_known:

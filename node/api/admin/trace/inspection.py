@@ -17,6 +17,7 @@ from node.api.admin.trace.waits import Subject, prepared_waits, queue_waits, tra
 from node.base.records.batches import records_of
 from node.base.work.pace import paced
 from node.delivery.dead_letters import provenance
+from node.delivery.dead_letters.kept import FailureReader
 from node.delivery.kafka_groups.locator import subscription_members
 from node.delivery.queue.coverage import is_excluded, precedes_start
 from node.delivery.queue.leader.queue_leader import QueueLeader
@@ -398,6 +399,8 @@ async def _find_row(queue: Queue, offset: int) -> tuple[int, Row]:
         for table in [dict(table) for table in queue.tables]:
             async for row_id, row in paced(table.items()):
                 if row.base_offset <= offset and within(row, offset, 1):
+                    if isinstance(row, DeadLetters):
+                        return row_id, FailureReader(queue).row_at(row_id, row, offset)
                     return row_id, row
     return 0, Waiting(offset, 1, History(), 0)
 

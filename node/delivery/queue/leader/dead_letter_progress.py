@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace
-from itertools import chain, islice
+from itertools import chain
 
 from cluster import features
 from node.base.background.timing import wait_at_most
@@ -23,8 +23,6 @@ from node.delivery.queue.leader.context import LeaderPart, QueueContext
 from node.partition.offset_bits import first_bit, range_bits, ranges_of
 from node.partition.queues.update import LetterCopies, LetterRoute, QueueUpdate
 from node.store.metadata.topics.subscription_settings import QueueSettings
-
-RESUMED_ROWS_MAX = 1_000  # in one update
 
 
 class DeadLetterProgress(LeaderPart):
@@ -42,7 +40,7 @@ class DeadLetterProgress(LeaderPart):
         self._waiting: tuple[int, ...] = ()
         # These five are as in QueueUpdate, and are cleared when an update with them has ended.
         self._kept: tuple[int, ...] = ()
-        self._resumed: tuple[int, ...] = ()
+        self._resumed = b""
         self._series_from = 0
         self._copies: tuple[LetterCopies, ...] = ()
         self._copies_from = 0
@@ -105,9 +103,9 @@ class DeadLetterProgress(LeaderPart):
             if self.can_resume:
                 self._wake()
 
-    async def record_resumed(self, row_ids: Sequence[int]) -> None:
-        """Waits until these rows of kept letters are in transit again."""
-        self._resumed = tuple(row_ids)
+    async def record_resumed(self, letters: bytes) -> None:
+        """Waits until one of the `resumptions` of the kept letters is in transit."""
+        self._resumed = letters
         await self._until_recorded()
 
     async def record_moved(self, first_number: int, ended: int, dropped: int) -> None:
@@ -218,7 +216,8 @@ class DeadLetterProgress(LeaderPart):
         update.kept_letters = self._kept
         update.resumed_letters = self._resumed
         if queue.kept_letters and not queue.dead_letters and self.can_resume:  # No mover runs.
-            update.resumed_letters = tuple(islice(queue.kept_letters, RESUMED_ROWS_MAX))
+            kept = queue.kept_letters
+            update.resumed_letters = next(kept.resumptions(kept, queue.context.segments))
         self._is_proposed = True
         if settings.rules is not None or self._route is not None:
             self._update_route(settings)
@@ -245,7 +244,7 @@ class DeadLetterProgress(LeaderPart):
             self._discarded = ()
             self._waiting = ()
             self._kept = ()
-            self._resumed = ()
+            self._resumed = b""
             self._series_from = 0
             self._copies = ()
             self._copies_from = 0
