@@ -159,6 +159,7 @@ from node.messaging.transactions.service import TransactionService
 from node.protocols.connection.registry import ConnectionRegistry
 from node.protocols.grpc.handlers import grpc_handlers, unlisted_client
 from node.protocols.grpc.origins import direct_origin
+from node.server.observability.problem_metrics import ProblemCollector
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.objects.access import CatalogObjects
 from node.store.metadata.objects.endpoints import advertise
@@ -246,6 +247,7 @@ class Services:
         self._build_messaging(spill_files)
         self._build_mqtt()
         self._build_mirrors()
+        self.problems = ProblemCollector(self._cluster, self._admin, self.mirrors, self._tasks)
         self.api = self._new_api()
         self.mirrors.drivers |= {
             scheme: partial(_new_driver, self.api, scheme) for scheme in _DRIVERS

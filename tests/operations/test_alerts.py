@@ -19,6 +19,7 @@ DAY_S = 86_400
 
 JOB = {"job": "quorumq"}
 NODE = {**JOB, "instance": "a"}
+THIRD_NODE = {**JOB, "instance": "c", "node_id": "3"}
 WORKER = {**NODE, "worker": "1"}
 TOPIC = {**JOB, "topic": "orders"}
 MIRROR = {**JOB, "mirror": "dr"}
@@ -42,6 +43,23 @@ class AlertCase:
 
 def gauge(metric, minute, firing, quiet, value="", labels=NODE):
     series = [(metric, {**labels, **NODE}, f"{firing}+0x200", f"{quiet}+0x200")]
+    return AlertCase(minute, series, labels, value)
+
+
+def problem(kind, minute, size, value, labels, quiet_kind="other", quiet_size=1):
+    """The controller's leader changes after a minute. The quiet scenario has another problem."""
+    first = {**labels, **NODE, "kind": kind}
+    series = [
+        ("quorumq_problem", first, f"{size} stale", "_"),
+        ("quorumq_problem", {**first, "instance": "b"}, f"_ {size}x200", "_"),
+        (
+            "quorumq_problem",
+            {**first, "instance": "c", "kind": quiet_kind},
+            "_",
+            f"{quiet_size}x200",
+        ),
+        ("quorumq_node_info", THIRD_NODE, "1x200", "1x200"),
+    ]
     return AlertCase(minute, series, labels, value)
 
 
@@ -89,7 +107,7 @@ CASES = {
     "QuorumqScheduleOverdue": gauge("quorumq_schedule_overdue_seconds", 5, 90, 30, "1m 30s", JOB),
     "QuorumqScheduleBlocked": gauge("quorumq_schedules_blocked", 5, 2, 0, "2", JOB),
     "QuorumqMirrorStopped": gauge("quorumq_mirror_stopped", 5, 1, 0, labels=MIRROR),
-    "QuorumqMirrorBehind": gauge("quorumq_mirror_lag_seconds", 5, 90, 60, "1m 30s", MIRROR),
+    "QuorumqMirrorBehind": problem("mirror_behind", 5, 90, "1m 30s", MIRROR),
     "QuorumqNoTargets": AlertCase(6, [("up", NODE, "1 stale", "0x200")], {}),
     "QuorumqNotReady": AlertCase(
         1,
@@ -134,12 +152,10 @@ CASES = {
     "QuorumqRemoteStoreFailing": gauge("quorumq_remote_store_failing", 5, 1, 0),
     "QuorumqRemoteStoreUnowned": gauge("quorumq_remote_store_unowned", 5, 1, 0),
     "QuorumqRemoteObjectDamaged": gauge("quorumq_remote_damaged_objects", 1, 1, 0),
-    "QuorumqDiskFilling": AlertCase(
-        61, [("quorumq_disk_free_bytes", NODE, "1000-1x200", "2000-1x200")]
-    ),
+    "QuorumqDiskFilling": problem("disk_filling", 60, 9000, "", THIRD_NODE),
     "QuorumqDiskHangs": gauge("quorumq_flush_running_seconds", 1, 90, 4, "1m 30s"),
     "QuorumqDiskLagsBehind": AlertCase(
-        3,
+        2,
         [
             ("quorumq_disk_slow", NODE, "1x200", "0x200"),
             ("quorumq_disk_hangs", NODE, "0x200", "0x200"),
@@ -166,7 +182,7 @@ CASES = {
         16, [("quorumq_elections_won_total", NODE, "0+60x200", "0 1000x200")]
     ),
     "QuorumqBehind": gauge("quorumq_apply_lag_max_entries", 5, 10_001, 10_000),
-    "QuorumqClockOff": gauge("quorumq_clock_skew_seconds", 5, -2, 0.4, "2s"),
+    "QuorumqClockOff": problem("clock_off", 5, 2, "2s", THIRD_NODE),
     "QuorumqClockJumped": AlertCase(
         0, [("quorumq_clock_jump_seconds", NODE, "30+0x200", "0+0x200")], JOB, "30s"
     ),
@@ -174,32 +190,9 @@ CASES = {
     "QuorumqThrottling": AlertCase(
         11, [("quorumq_throttled_requests_total", NODE, "0+1x200", "0 50x200")]
     ),
-    "QuorumqNobodyConsumes": AlertCase(
-        10,
-        [
-            ("quorumq_subscription_backlog_records", {**SUBSCRIPTION, **NODE}, "1500x200", "9x200"),
-            ("quorumq_subscription_consumers", {**SUBSCRIPTION, **NODE}, "0x200", "0x200"),
-            ("quorumq_subscription_consumers", {**SUBSCRIPTION, **SECOND_NODE}, "0x200", "1x200"),
-            ("quorumq_subscription_consumers", {**SUBSCRIPTION, **OTHER_CLUSTER}, "1x200", "1x200"),
-            *[
-                (
-                    f"quorumq_subscription_{name}",
-                    {**SUBSCRIPTION, **NODE, "subscription": "mqtt-mapping"},
-                    values,
-                    values,
-                )
-                for name, values in (("backlog_records", "9x200"), ("consumers", "0x200"))
-            ],
-        ],
-        SUBSCRIPTION,
-        "1.5k",
-    ),
-    "QuorumqConsumersBehind": gauge(
-        "quorumq_subscription_oldest_unsettled_seconds", 5, 1860, 1800, "31m 0s", SUBSCRIPTION
-    ),
-    "QuorumqTransactionStalls": gauge(
-        "quorumq_topic_oldest_transaction_seconds", 1, 180, 120, "3m 0s", TOPIC
-    ),
+    "QuorumqNobodyConsumes": problem("no_consumers", 10, 1500, "1.5k", SUBSCRIPTION),
+    "QuorumqConsumersBehind": problem("consumers_behind", 5, 1860, "31m 0s", SUBSCRIPTION),
+    "QuorumqTransactionStalls": problem("transaction_stalls", 1, 180, "3m 0s", TOPIC),
     "QuorumqConsumersFail": AlertCase(
         16,
         [
@@ -215,8 +208,8 @@ CASES = {
     "QuorumqRecordsLostToRetention": hourly_total("quorumq_retention_dropped_records_total"),
     "QuorumqRecordsExpire": hourly_total("quorumq_ttl_dropped_records_total"),
     "QuorumqAttemptLimitReached": hourly_total("quorumq_attempt_limit_dropped_records_total"),
-    "QuorumqDeadLettersWait": gauge(
-        "quorumq_subscription_dead_lettering_records", 15, 4, 0, "4", SUBSCRIPTION
+    "QuorumqDeadLettersWait": problem(
+        "dead_letters_wait", 15, 4, "4", SUBSCRIPTION, "no_dead_letter_target", 0
     ),
     "QuorumqConnectionsRefused": AlertCase(
         11,
@@ -249,56 +242,14 @@ CASES = {
 }
 
 
-def of_queue(metric, firing, quiet):
-    return f"quorumq_subscription_{metric}", {**SUBSCRIPTION, **NODE}, firing, quiet
-
-
 def beside_a_delay_queue(metric, total):
     """The `total` rises in both scenarios, because it includes what a delay queue passes on."""
     series = [(metric, NODE, "0x70 7x100", "0x170"), (total, NODE, "0+50x170", "0+50x170")]
     return AlertCase(71, series, JOB, "7")
 
 
-def waiting_for_hours(delay, consumers):
-    """In the quiet scenario, the queue has a delay of a day and no consumer."""
-    series = [
-        of_queue("oldest_unsettled_seconds", "7200x200", "7200x200"),
-        of_queue("delay_seconds", f"{delay}x200", f"{DAY_S}x200"),
-        of_queue("consumers", f"{consumers}x200", "0x200"),
-    ]
-    return AlertCase(5, series, SUBSCRIPTION, "2h 0m 0s")
-
-
-# A healthy delay queue, or a polled one, is the quiet scenario of each case.
+# A healthy delay queue is the quiet scenario of each case.
 DELAY_CASES = [
-    (
-        "QuorumqNobodyConsumes",
-        AlertCase(
-            10,
-            [
-                of_queue("backlog_records", "9x200", "9x200"),
-                of_queue("consumers", "0x200", "0x200"),
-                of_queue("delay_seconds", "_", "60x200"),
-            ],
-            SUBSCRIPTION,
-            "9",
-        ),
-    ),
-    (
-        "QuorumqNobodyConsumes",
-        AlertCase(
-            10,
-            [
-                of_queue("backlog_records", "9x200", "9x200"),
-                of_queue("consumers", "0x200", "0x200"),
-                of_queue("polled", "_", "1x200"),
-            ],
-            SUBSCRIPTION,
-            "9",
-        ),
-    ),
-    ("QuorumqConsumersBehind", waiting_for_hours(delay=60, consumers=0)),
-    ("QuorumqConsumersBehind", waiting_for_hours(delay=DAY_S, consumers=1)),
     (
         "QuorumqDeadLetters",
         beside_a_delay_queue("quorumq_plain_dead_letters_total", "quorumq_dead_letters_total"),
@@ -324,12 +275,6 @@ DELAY_CASES = [
 ]
 
 
-def unless_passive(name):
-    """The quiet scenario has the series of the firing one, in a standby or an inert copy."""
-    series = [(metric, labels, firing, firing) for metric, labels, firing, _ in CASES[name].series]
-    return name, replace(CASES[name], series=[*series, of_queue("passive", "_", "1x200")])
-
-
 def beside(name, *quiet_series):
     """Adds series that must raise no alert in either scenario."""
     series = [(metric, labels, values, values) for metric, labels, values in quiet_series]
@@ -352,18 +297,9 @@ DOWNTIME_CASES = [
     # A gap in the scrapes neither hides a loss nor repeats an old one.
     ("QuorumqRetentionDropsRecords", retention_losses(21, "5 _x20 3x30", "5 _x20 5x30")),
 ]
-SUMMED = {**NODE, "topic": "(others)", "subscription": "(others)"}
 FALSE_ALARM_CASES = [
     # A public certificate of 45 days is renewed when 15 are left.
     ("QuorumqCertificateExpiresSoon", expiry(9, 14, "9d 0h 0m 0s", "public")),
-    unless_passive("QuorumqNobodyConsumes"),
-    unless_passive("QuorumqConsumersBehind"),
-    unless_passive("QuorumqDeadLettersWait"),
-    beside(
-        "QuorumqNobodyConsumes",
-        ("quorumq_subscription_backlog_records", SUMMED, "9x200"),
-        ("quorumq_subscription_consumers", SUMMED, "0x200"),
-    ),
     # Only a node that is partly cut off names this topic.
     beside(
         "QuorumqNoLeader",
@@ -372,12 +308,6 @@ FALSE_ALARM_CASES = [
             {**OTHER_CLUSTER, "instance": "d", "topic": "late"},
             "1x200",
         ),
-    ),
-    # One node has copied its replicas to a new disk, and another has been removed.
-    beside(
-        "QuorumqDiskFilling",
-        ("quorumq_disk_free_bytes", {**JOB, **SECOND_NODE}, "1000-50x10 500x190"),
-        ("quorumq_disk_free_bytes", OTHER_CLUSTER, "1000-1x50 stale"),
     ),
 ]
 

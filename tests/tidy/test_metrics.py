@@ -18,6 +18,7 @@ from node.base.counters import FLUSH_BOUNDS, Histogram, NodeCounters
 from node.base.tls.authority import CertificateAuthority
 from node.log.tiering.status import TieringStatus
 from node.server.observability.exposition import NodeCollector
+from node.server.observability.problem_metrics import problem_gauge
 from node.server.observability.replica_metrics import replica_metrics
 from node.server.workers.metrics import worker_metrics
 from node.store.metadata.catalog import TopicCatalog
@@ -87,7 +88,7 @@ def families() -> list[Metric]:
         ),
     )
     of_replicas = asyncio.run(replica_metrics(broker.cluster, broker.catalog, ()))
-    return [*NodeCollector(sources, of_replicas).collect(), *worker_metrics({})]
+    return [*NodeCollector(sources, of_replicas).collect(), problem_gauge(()), *worker_metrics({})]
 
 
 def against_conventions(family: Metric) -> Iterator[str]:

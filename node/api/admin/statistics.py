@@ -24,6 +24,7 @@ from node.api.admin.cluster_sample import (
 )
 from node.api.admin.history.store import HistoryStore
 from node.api.admin.leader_sample import LeaderSampler
+from node.api.admin.problems.cluster import replica_problems
 from node.api.admin.problems.model import worst_of_each_kind
 from node.api.admin.problems.samples import SampleJudge
 from node.api.admin.worker_totals import node_statistics
@@ -148,6 +149,8 @@ class AdminStatistics:
             totals = await totals_of(topics, subscriptions)
             if sample.omitted and not names:  # How many of them the caller may see is not known.
                 totals.unreported_partitions += 1
+        if not call.may_list(None):  # Other callers get these from GetCluster.
+            problems = [*problems, *replica_problems(totals)]
         count = request.max_items or ITEMS
         worst = worst_of_each_kind(problems, count)
         response = pb.GetStatisticsResponse(

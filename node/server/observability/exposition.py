@@ -25,6 +25,7 @@ from node.server.broker import Broker
 from node.server.observability import feature_metrics
 from node.server.observability.families import counter, dropped_lines, gauge
 from node.server.observability.health import Health
+from node.server.observability.problem_metrics import problem_gauge
 from node.server.observability.replica_metrics import replica_metrics
 from node.server.services import Services
 from node.store.metadata.topics.replication import fragile_topics
@@ -326,6 +327,7 @@ def metrics_port(
 async def read_metrics(sources: Sources) -> CollectorRegistry:
     """Returns the metrics of this process. They must be collected at once."""
     broker = sources.broker
+    problems = await sources.services.problems.current()
     of_replicas = await replica_metrics(
         broker.cluster,
         broker.catalog,
@@ -334,6 +336,6 @@ async def read_metrics(sources: Sources) -> CollectorRegistry:
         broker.reconciler.count_unopened(),
     )
     registry = CollectorRegistry(auto_describe=False)  # Registering must not read any metric.
-    registry.register(NodeCollector(sources, of_replicas))
+    registry.register(NodeCollector(sources, [*of_replicas, problem_gauge(problems)]))
     ProcessCollector(registry=registry)  # process_cpu_seconds_total and the like
     return registry

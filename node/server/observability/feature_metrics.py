@@ -43,16 +43,18 @@ def mirror_metrics(catalog: TopicCatalog, board: ProgressBoard) -> Iterator[Metr
     )
     # Each active mirror, with the progress of the parts that this node copies.
     active = [(row, board.here(row.number).mirror) for row in rows if row.phase not in _IDLE_PHASES]
+    # A paused mirror does not ask its source, so a lag of 0 would be wrong.
+    measured = [(row, progress) for row, progress in active if row.phase is not MirrorPhase.PAUSED]
     yield gauge(
         "mirror_lag_records",
         "Records of the source that are missing in the parts that this node copies.",
-        {row.name: progress.lag_records for row, progress in active},
+        {row.name: progress.lag_records for row, progress in measured},
         "mirror",
     )
     yield gauge(
         "mirror_lag_seconds",
         "Age of the oldest change that may be missing in the parts that this node copies.",
-        {row.name: progress.lag_ms / 1000 for row, progress in active},
+        {row.name: progress.lag_ms / 1000 for row, progress in measured},
         "mirror",
     )
     yield gauge(

@@ -71,7 +71,7 @@ _GAUGES = {
     **_SUMS,
     **{f"{name}_records": meaning for name, meaning in _ACCOUNT_SUMS.items()},
     "oldest_unsettled_seconds": (
-        "Age of the oldest record that is not settled, in partitions led by this node."
+        "Time for which the oldest unsettled record has been due, in partitions led by this node."
     ),
     "delay_seconds": (
         "Message TTL of a queue that has a dead-letter exchange and is led by this node."

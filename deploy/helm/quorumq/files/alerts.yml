@@ -1,6 +1,8 @@
 # What needs a person. Names and types of the metrics are checked by tests/tidy/test_metrics.py,
 # and the rules by tests/operations/test_alerts.py and tests/operations/alerts. Give each cluster a
 # job of its own, whose name begins with quorumq.
+#
+# The broker decides what quorumq_problem reports, as it does for the console and `quorumq cluster health`.
 groups:
   - name: quorumq
     rules:
@@ -120,8 +122,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has found objects of the remote store missing or damaged: see `quorumq cluster health`."
       - alert: QuorumqDiskFilling
-        # The short range ends the alert once a copy or a restore is over, or the node is gone.
-        expr: predict_linear(quorumq_disk_free_bytes[6h], 24 * 3600) < 0 and predict_linear(quorumq_disk_free_bytes[30m], 24 * 3600) < 0 and quorumq_disk_free_bytes
+        # The range bridges the pauses in which a disk does not fill.
+        expr: max by (job, node_id) (last_over_time(quorumq_problem{kind="disk_filling"}[15m])) * on (job, node_id) group_right () max by (job, instance, node_id) (quorumq_node_info)
         for: 1h
         labels: {severity: ticket}
         annotations:
@@ -165,7 +167,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} applies later than the cluster commits."
       - alert: QuorumqClockOff
-        expr: abs(quorumq_clock_skew_seconds) > 0.5
+        expr: max by (job, node_id) (quorumq_problem{kind="clock_off"}) * on (job, node_id) group_right () max by (job, instance, node_id) (quorumq_node_info)
         for: 5m
         labels: {severity: ticket}
         annotations:
@@ -191,25 +193,21 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses requests: more is asked of it than it can do."
       - alert: QuorumqNobodyConsumes
-        # A delay queue needs no consumer, and one that pulls has no session between its pulls.
-        # The broker itself reads for an MQTT mapping.
-        # "(others)" mixes all of these, whereas a stuck subscription gets series of its own.
-        expr: sum by (job, topic, subscription) (quorumq_subscription_backlog_records{topic!="(others)",subscription!="mqtt-mapping"}) > 0 and max by (job, topic, subscription) (quorumq_subscription_consumers) == 0 unless max by (job, topic, subscription) (quorumq_subscription_delay_seconds or quorumq_subscription_polled or quorumq_subscription_passive)
+        expr: max by (job, topic, subscription) (quorumq_problem{kind="no_consumers"})
         for: 10m
         labels: {severity: ticket}
         annotations:
           summary: "{{ $value | humanize }} records are in the backlog of {{ $labels.topic }} ({{ $labels.subscription }}), which has no consumer."
       - alert: QuorumqConsumersBehind
-        # Where work takes longer, or records are delayed on purpose, it needs another limit.
-        # An MQTT session whose client is offline raises only QuorumqNobodyConsumes.
-        expr: max by (job, topic, subscription) (quorumq_subscription_oldest_unsettled_seconds{topic!~".*/mqtt-session-.*",topic!="(others)"}) > 1800 unless (max by (job, topic, subscription) (quorumq_subscription_oldest_unsettled_seconds) < max by (job, topic, subscription) (quorumq_subscription_delay_seconds) + 60 and max by (job, topic, subscription) (quorumq_subscription_consumers) == 0) unless on (job, topic, subscription) quorumq_subscription_passive
+        # It begins at 30 minutes. Where work takes longer, add a limit in seconds, such as `> 7200`.
+        expr: max by (job, topic, subscription) (quorumq_problem{kind="consumers_behind"})
         for: 5m
         labels: {severity: ticket}
         annotations:
           summary: "A record has been unsettled in {{ $labels.topic }} ({{ $labels.subscription }}) for {{ $value | humanizeDuration }}: its consumers hang, fail or are too slow. `quorumq session list` shows who holds how many, `quorumq record browse` which fail."
       - alert: QuorumqTransactionStalls
-        # The default timeout is 60 s. Where transactions are meant to stay open longer, as Flink's do between checkpoints, it needs another limit.
-        expr: max by (job, topic) (quorumq_topic_oldest_transaction_seconds) > 120
+        # It begins at 2 minutes. Where transactions are meant to stay open longer, as Flink's do between checkpoints, add a limit in seconds.
+        expr: max by (job, topic) (quorumq_problem{kind="transaction_stalls"})
         for: 1m
         labels: {severity: ticket}
         annotations:
@@ -254,7 +252,7 @@ groups:
         annotations:
           summary: "{{ $value | humanize }} records reached their attempt limit within an hour. `quorumq lag` shows where."
       - alert: QuorumqDeadLettersWait
-        expr: sum by (job, topic, subscription) (quorumq_subscription_dead_lettering_records) > 0 unless on (job, topic, subscription) quorumq_subscription_passive
+        expr: max by (job, topic, subscription) (quorumq_problem{kind=~"dead_letters_wait|no_dead_letter_target"}) > 0
         for: 15m
         labels: {severity: ticket}
         annotations:
@@ -278,7 +276,7 @@ groups:
         annotations:
           summary: "Mirror {{ $labels.mirror }} or a part of it has stopped. `quorumq mirror status {{ $labels.mirror }}` says why."
       - alert: QuorumqMirrorBehind
-        expr: max by (job, mirror) (quorumq_mirror_lag_seconds) > 60
+        expr: max by (job, mirror) (quorumq_problem{kind="mirror_behind"})
         for: 5m
         labels: {severity: ticket}
         annotations:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from datetime import timedelta
 
 from cluster.controller.model import WAITS
@@ -28,7 +28,7 @@ def cluster_problems(cluster: pb.GetClusterResponse) -> list[pb.Problem]:
         found += concerning(subject, _node_problems(cluster, node))
         found += concerning(subject, storage.disk_problems(node))
         found += concerning(subject, storage.damage_problems(cluster, node))
-    found += _replica_problems(cluster)
+    found += replica_problems(cluster.counts, cluster.nodes)
     found += storage.remote_store_problems(cluster)
     found += storage.encryption_problems(cluster)
     return found
@@ -86,17 +86,22 @@ def _fragile_topics(cluster: pb.GetClusterResponse) -> Iterator[pb.Problem]:
     yield problem("fragile_topics", WARNING, summary, advice, value=count)
 
 
-def _replica_problems(cluster: pb.GetClusterResponse) -> Iterator[pb.Problem]:
-    if count := cluster.counts.leaderless_partitions:
+def replica_problems(
+    counts: pb.ClusterCounts | pb.StatisticsTotals, nodes: Iterable[pb.NodeInfo] = ()
+) -> Iterator[pb.Problem]:
+    """Takes the counts of the cluster or, if the caller may not see it, of its topics."""
+    if count := counts.leaderless_partitions:
         subject = "1 partition has" if count == 1 else f"{count:,} partitions have"
         advice = "Start the missing nodes"
         yield problem("no_leader", CRITICAL, f"{subject} no leader", advice, value=count)
-    if count := cluster.counts.under_replicated_partitions:
-        missing = sorted({n for node in cluster.nodes for n in node.out_of_sync_node_ids})
+    if count := counts.under_replicated_partitions:
+        missing = sorted({n for node in nodes for n in node.out_of_sync_node_ids})
         where = f", on {', '.join(f'node {n}' for n in missing)}" if missing else ""
         subject = "1 partition lacks" if count == 1 else f"{count:,} partitions lack"
         summary = f"{subject} a replica that is in sync{where}"
-        advice = "The count includes internal partitions. Do not stop another node meanwhile"
+        advice = "Do not stop another node meanwhile"
+        if isinstance(counts, pb.ClusterCounts) and counts.internal_partitions:
+            advice = f"The count includes internal partitions. {advice}"
         yield problem("under_replicated", CRITICAL, summary, advice, value=count)
 
 

@@ -54,7 +54,8 @@ def damage_problems(cluster: pb.GetClusterResponse, node: pb.NodeInfo) -> Iterat
         if cluster.counts.leaderless_partitions or not cluster.HasField("controller"):
             advice = "Keep it until every partition has a leader"
         if aside.findings:
-            advice = f"Salvaged with these findings: {'; '.join(aside.findings)}. {advice}"
+            heading = "Salvaged with these findings" if aside.is_salvaged else "Findings"
+            advice = f"{heading}: {'; '.join(aside.findings)}. {advice}"
         yield problem("data_set_aside", CRITICAL if node.disk_full else WARNING, summary, advice)
     if count := node.salvaged_replicas:
         summary = (
