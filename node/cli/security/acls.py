@@ -12,7 +12,8 @@ from node.cli.completion import complete_subscription, complete_topic, complete_
 from node.cli.framework import failures, option
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.output import Output, as_dict
-from node.cli.framework.session import change, current_output, options, run
+from node.cli.framework.session import change, current_output, options, run, yes_option
+from node.cli.security.lockout import confirm_lockout, granting_principals
 from quorumq.security import ACTIONS, AclAction
 from quorumq.v1 import security_pb2 as pb
 
@@ -88,12 +89,15 @@ def grant(principal: str, actions: tuple[AclAction, ...], **given: Any) -> None:
 
 @command.command("deny")
 @_entry_parameters
-def deny(principal: str, actions: tuple[AclAction, ...], **given: Any) -> None:
+@yes_option
+def deny(principal: str, actions: tuple[AclAction, ...], yes: bool, **given: Any) -> None:
     """Deny a principal some actions on a resource, whatever it has been granted.
 
     Denying admin denies every action. An entry on the cluster overrides only grants on the cluster,
     so use --topic '*/*' for all topics. Streams that are denied end. root is never denied anything.
     """
+    if given["cluster"] and "admin" in actions:
+        confirm_lockout(yes, lambda caller: principal in (caller.principal, "*", *caller.groups))
     _add_entries(principal, actions, given, deny=True)
 
 
@@ -109,12 +113,17 @@ def _add_entries(
 @command.command("revoke")
 @_entry_parameters
 @option.flag("--deny", help="Remove the entries that `deny` added instead.")
-def revoke(principal: str, actions: tuple[AclAction, ...], deny: bool, **given: Any) -> None:
+@yes_option
+def revoke(
+    principal: str, actions: tuple[AclAction, ...], deny: bool, yes: bool, **given: Any
+) -> None:
     """Remove the entries that `grant` added with the same arguments.
 
     Streams that depended on them end. Broader entries, such as one for the namespace, still apply.
     """
     on = _resource(**given) | {"deny": deny}
+    if given["cluster"] and "admin" in actions and not deny:
+        confirm_lockout(yes, lambda caller: granting_principals(caller) == {principal})
     removed = change(lambda client: client.security.revoke(principal, actions, **on))
     if removed < len(set(actions)):
         advice = "" if deny else ". Deny entries are removed only with --deny"

@@ -15,6 +15,7 @@ from node.cli.framework.groups import CommandGroup
 from node.cli.framework.output import as_dict, shown_time
 from node.cli.framework.secret_input import ask_secret, new_password
 from node.cli.framework.session import change, confirm, current_output, run, yes_option
+from node.cli.security.lockout import confirm_lockout
 from quorumq import Client
 from quorumq.v1 import security_pb2 as pb
 
@@ -112,8 +113,10 @@ def try_login(name: str, config_file: Path | None, mqtt_client_id: str | None) -
 
 @command.command("disable")
 @_user_argument
-def disable(name: str) -> None:
+@yes_option
+def disable(name: str, yes: bool) -> None:
     """Reject all credentials of a user, and end its streams."""
+    confirm_lockout(yes, lambda caller: caller.principal == name)
     _alter(name, disabled=True)
 
 
@@ -131,6 +134,7 @@ def delete(name: str, yes: bool) -> None:
     """Delete a user with its tokens, ACL entries, quota and MQTT sessions."""
     question = f"Delete user {name} with its tokens, ACL entries, quota and MQTT sessions?"
     confirm(yes, "deleting a user", question)
+    confirm_lockout(yes, lambda caller: caller.principal == name)
     sessions = change(lambda client: client.security.delete_user(name))
     if sessions:
         current_output().one({"name": name, "deleted_mqtt_sessions": sessions})

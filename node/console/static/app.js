@@ -123,7 +123,7 @@ const MENU = {
 function App() {
   const current = useStore(session);
   useStore(hashedNames);
-  const first = useQuery(current ? null : [], loadSession, NORMAL_MS);
+  const first = useQuery([], loadSession, NORMAL_MS); // It also notices changed rights.
   const [wantsLogin, setWantsLogin] = useState(false);
   if (!current) return html`<main class="standalone card">${loaded(first, () => null)}</main>`;
   // Where no login is required, a failed single sign-on would otherwise go unnoticed.

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 from playwright.async_api import expect
 
+from node.cli.framework.given_names import acl_pattern, topic_candidates
+from tests.operations.console.driver import Console
 from tests.real_nodes import cluster_fixture
 
 pytestmark = pytest.mark.timeout(300)
@@ -107,3 +111,79 @@ async def test_an_administrator_grants_rights_that_bind_a_user(console, client, 
     await console.shows("1 topic · 1 partition")
     await client.security.delete_user("ada")
     await expect(console.page.get_by_role("heading", name="Sign in")).to_be_visible()
+
+
+async def new_user(client, name, *actions, **resource):
+    """Returns the fields of its sign-in."""
+    await client.security.create_user(name, password="correct horse")
+    await client.security.grant(name, actions, **resource)
+    return {"User": name, "Password": "correct horse"}
+
+
+async def test_the_forms_of_access_do_what_they_say(console, client, cluster):
+    await new_user(client, "alice", "consume", topic="alerts")
+    await client.security.create_token("alice")
+    await console.open("access")
+    await sign_in(console, await new_user(client, "al", "admin", cluster=True))
+    await console.follow("Tokens", console.table("Users").get_by_role("row", name="al Enabled"))
+    await console.shows("No tokens")
+    await console.press("Create token")
+    await console.submit("Create", {"Valid for": "0 s"}, refusal="must be longer than 0")
+    await console.press("Cancel")
+    assert await client.security.list_tokens("al") == []
+
+    await console.follow("ACLs")
+    resources = ("shop:*", "shop eu/Köln.*", "shop:new", "*/*", "orders.**")
+    for resource in resources:
+        await console.press("Grant access")
+        await console.submit("Grant", {"Principal": "group:typed", "Topics": resource})
+        await expect(console.row("ACL entries", resource)).to_be_visible()
+    entries = await client.security.list_acls("group:typed")
+    assert [it.topic.removeprefix("default/") for it in entries] == [
+        acl_pattern(it) if "*" in it else topic_candidates(it)[0] for it in resources
+    ]
+
+    await console.follow("Users")
+    await console.follow("Rights", console.table("Users").get_by_role("row", name="al Enabled"))
+    await expect(console.table("ACL entries").locator("tbody strong")).to_have_text(["al"])
+    await console.press("Revoke")
+    await console.submit("Revoke")
+    await expect(console.dialog).to_contain_text("You are the last administrator")
+    assert len(await client.security.list_acls("al")) == 1
+    console.expect_error("status of 403")
+    await console.submit("Give up the right", {"Type al to confirm": "al"})
+    await expect(console.page.get_by_role("button", name="Grant access")).to_be_disabled()
+    assert await client.security.list_acls("al") == []
+
+
+async def test_open_tabs_follow_changed_rights_and_another_user(console, client):
+    for topic in ("red", "blue"):
+        await client.admin.create_topic(topic, partitions=1)
+    await client.send("red", b"a red record")
+    await console.open("topics/red/records")
+    await sign_in(console, await new_user(client, "rose", "describe", topic="red"))
+    await console.shows("Reading records needs the right")
+    await client.security.grant("rose", "consume", topic="red")
+    await console.shows("a red record")
+    await client.security.revoke("rose", "consume", topic="red")
+    await console.shows("Reading records needs the right")
+
+    console.expect_error("status of 40[13]")
+    await console.open("topics")
+    await expect(console.row("Topics", "red")).to_be_visible()
+    other = Console(await console.page.context.new_page(), console.url)
+    await other.open("topics")
+    async with other.page.expect_event("load"):
+        await other.press("Sign out")
+    await expect(console.page.get_by_role("heading", name="Sign in")).to_be_visible()
+    await sign_in(other, await new_user(client, "bob", "describe", topic="blue"))
+    await expect(console.row("Topics", "blue")).to_be_visible()
+    assert await console.page.locator("aside footer strong").inner_text() == "bob"
+
+    # Here the cookie changes without a sign-out, and without a page that could tell the others.
+    login = "fetch('api/v1/session', {method: 'POST', headers, body})"
+    fields = {"user": "rose", "password": "correct horse"}
+    request = {"headers": {"Content-Type": "application/json"}, "body": json.dumps(fields)}
+    await other.page.evaluate(f"({{headers, body}}) => {login}", request)
+    await expect(console.page.locator("aside footer strong")).to_have_text("rose")
+    await expect(console.row("Topics", "red")).to_be_visible()

@@ -7,14 +7,17 @@ import { notice } from "../components/states.js";
 import { copy } from "../components/toasts.js";
 import { security } from "../lib/api.js";
 import { enumLabel } from "../lib/format.js";
-import { findSubscription, findTopic, readable } from "../lib/names.js";
+import { readable } from "../lib/names.js";
+import { readableResource, storedResource, storedSubscription } from "../lib/patterns.js";
 import { session } from "../lib/session.js";
 import { html } from "../lib/ui.js";
+import { unlessLockedOut } from "./lockout.js";
 
 /** @param {Api.AclEntry} entry */
 export function resourceText({ cluster, topic, subscription }) {
   if (cluster) return "the cluster";
-  return readable(subscription ? `${topic}, subscription ${subscription}` : topic);
+  const topics = readableResource(topic);
+  return subscription ? `${topics}, subscription ${readable(subscription)}` : topics;
 }
 
 export function createUser() {
@@ -74,7 +77,11 @@ export function toggleUser({ name, disabled }) {
       : "Its streams end, and it cannot authenticate until it is enabled.",
     submit: verb,
     danger: !disabled,
-    run: () => security("AlterUser", { name, disabled: !disabled }).then(() => `${verb}d ${name}.`),
+    run: () =>
+      unlessLockedOut({ removedUser: name }, async () => {
+        await security("AlterUser", { name, disabled: !disabled });
+        return `${verb}d ${name}.`;
+      }),
   });
 }
 
@@ -87,10 +94,11 @@ export function deleteUser(name) {
     confirmName: name,
     submit: "Delete",
     danger: true,
-    run: async () => {
-      const { deleted_mqtt_sessions: count } = await security("DeleteUser", { name });
-      return count ? `Deleted ${name} and its MQTT sessions (${count}).` : `Deleted ${name}.`;
-    },
+    run: () =>
+      unlessLockedOut({ removedUser: name }, async () => {
+        const { deleted_mqtt_sessions: count } = await security("DeleteUser", { name });
+        return count ? `Deleted ${name} and its MQTT sessions (${count}).` : `Deleted ${name}.`;
+      }),
   });
 }
 
@@ -118,6 +126,8 @@ export function createToken(user) {
     initial: { user },
     submit: "Create",
     async run(values) {
+      // The API takes 0 for a token that never expires.
+      if (values.ttl_ms === 0) throw new Error("Valid for must be longer than 0, or empty.");
       const created = await security("CreateToken", values);
       const kind = values.access_key ? "access key" : "token";
       const secret = values.access_key
@@ -192,11 +202,13 @@ export function grantAccess() {
     ],
     submit: "Grant",
     async run(entry) {
-      entry.topic &&= await findTopic(entry.topic);
-      entry.subscription &&= await findSubscription(entry.subscription);
-      const { added } = await security("GrantAccess", { entries: [entry] });
-      if (!added) return "The entry already existed.";
-      return entry.deny ? "Denied the right." : "Granted the right.";
+      entry.topic &&= await storedResource(entry.topic);
+      entry.subscription &&= await storedSubscription(entry.subscription);
+      return unlessLockedOut(entry.deny ? { denied: entry } : {}, async () => {
+        const { added } = await security("GrantAccess", { entries: [entry] });
+        if (!added) return "The entry already existed.";
+        return entry.deny ? "Denied the right." : "Granted the right.";
+      });
     },
   });
 }
@@ -212,6 +224,10 @@ export function revokeAccess(entry) {
       : `This removes ${right} and ends the streams that depend on it.`,
     submit: "Revoke",
     danger: true,
-    run: () => security("RevokeAccess", { entries: [entry] }).then(() => `Revoked the ${kind}.`),
+    run: () =>
+      unlessLockedOut({ revoked: entry }, async () => {
+        await security("RevokeAccess", { entries: [entry] });
+        return `Revoked the ${kind}.`;
+      }),
   });
 }

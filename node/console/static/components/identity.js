@@ -1,8 +1,7 @@
 // Tells users who they are and which groups they have, so that they can ask for the right entries.
 
-import { NORMAL_MS, refresh, useQuery } from "../lib/query.js";
-import { loadSession, session } from "../lib/session.js";
-import { html, useEffect } from "../lib/ui.js";
+import { session } from "../lib/session.js";
+import { html } from "../lib/ui.js";
 import { card, code, facts } from "./page.js";
 import { notice } from "./states.js";
 
@@ -28,8 +27,6 @@ export function hasNoRights(identity) {
 }
 
 export function NoRights() {
-  useQuery([], loadSession, NORMAL_MS); // The card disappears once a right is granted.
-  useEffect(() => refresh, []); // Queries that were denied are not repeated otherwise.
   const advice =
     "A cluster administrator can grant rights to your principal or to one of your groups.";
   return html`${identityCard(notice("info", `You have no rights yet. ${advice}`))}`;

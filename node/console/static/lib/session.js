@@ -3,6 +3,7 @@
 
 import { ApiError, rejection, request, security } from "./api.js";
 import { readable } from "./names.js";
+import { refresh } from "./query.js";
 import { Store } from "./store.js";
 
 /** @typedef {object} Session
@@ -31,6 +32,14 @@ const FAILURE_KEY = `quorumq-sign-out ${location.pathname.replace(/index\.html$/
 export const signOutFailure = sessionStorage.getItem(FAILURE_KEY);
 sessionStorage.removeItem(FAILURE_KEY);
 
+// All tabs share one cookie, so each tells the others when it has found another user there.
+const otherTabs = new BroadcastChannel("quorumq-session");
+otherTabs.onmessage = () => loadSession().catch(() => {}); // The next poll tries again.
+
+/** Whose data the page has shown, even if that session has ended since.
+ * @type {string | undefined} */
+let shownPrincipal;
+
 export async function loadSession() {
   /** @type {Session} */
   const loaded = await request("GET", "session");
@@ -39,8 +48,30 @@ export async function loadSession() {
   if (loaded.principal !== null || !loaded.auth_required) {
     loaded.identity = await security("WhoAmI", {});
   }
-  if (JSON.stringify(loaded) !== JSON.stringify(session.value)) session.set(loaded);
+  if (!isSigningOut && JSON.stringify(loaded) !== JSON.stringify(session.value)) adopt(loaded);
   return loaded;
+}
+
+/** @param {Session} loaded */
+function adopt(loaded) {
+  const before = session.value;
+  const principal = loaded.identity?.principal;
+  shownPrincipal ??= principal;
+  if (principal !== undefined && principal !== shownPrincipal) {
+    location.reload(); // This discards the former user's data and forms.
+    return;
+  }
+  if (before?.principal && !loaded.identity && !endNotice.value)
+    endNotice.set(ENDED_WITHOUT_COOKIE);
+  session.set(loaded);
+  if (principal !== before?.identity?.principal || !before) otherTabs.postMessage("changed");
+  // Queries that were denied are not repeated otherwise, and others may now return less.
+  if (before?.identity && loaded.identity && rightsOf(before) !== rightsOf(loaded)) refresh();
+}
+
+/** @param {Session} session */
+function rightsOf({ identity }) {
+  return JSON.stringify([identity?.unrestricted, identity?.acls, identity?.denies]);
 }
 
 /** @param {{user: string, password: string} | {token: string}} credentials */
@@ -82,12 +113,11 @@ let isConfirming = false;
 rejection.subscribe(async () => {
   if (!session.value?.identity || isSigningOut || isConfirming) return;
   const message = rejection.value?.message ?? "";
-  const wasSignedIn = session.value.principal !== null;
   isConfirming = true;
   try {
-    if (!(await loadSession()).identity && wasSignedIn && !endNotice.value) {
-      endNotice.set(message.startsWith(ENDED) ? message : ENDED_WITHOUT_COOKIE);
-    }
+    await loadSession();
+    if (endNotice.value === ENDED_WITHOUT_COOKIE && message.startsWith(ENDED))
+      endNotice.set(message);
   } catch {
     // The next rejection causes another attempt.
   } finally {

@@ -18,7 +18,7 @@ import { table } from "../components/table.js";
 import { listAll, security } from "../lib/api.js";
 import { enumLabel, NONE, timestamp } from "../lib/format.js";
 import { useQuery } from "../lib/query.js";
-import { href } from "../lib/router.js";
+import { href, useRoute } from "../lib/router.js";
 import { can, loadSession, session } from "../lib/session.js";
 import { html } from "../lib/ui.js";
 
@@ -29,11 +29,14 @@ export function Access({ tab: wanted = can("ADMIN") ? "users" : "acls" }) {
   const hasPassword = identity?.method === "password";
   const isExternal = identity?.principal.includes(":");
   const own = hasPassword ? identity.principal : undefined;
+  /** @type {Record<string, string>} */
   const labels = { users: "Users", tokens: "Tokens", acls: isAdmin ? "ACLs" : "My rights" };
   const tab = knownTab(labels, wanted);
+  const { params } = useRoute();
+  const user = isAdmin && tab !== "users" ? params.user : undefined;
   const create = {
     users: button("Create user", createUser, { kind: "primary", allowed: isAdmin }),
-    tokens: button("Create token", () => createToken(own), {
+    tokens: button("Create token", () => createToken(user ?? own), {
       kind: "primary",
       allowed: isAdmin || hasPassword,
     }),
@@ -48,7 +51,8 @@ export function Access({ tab: wanted = can("ADMIN") ? "users" : "acls" }) {
         html`This node does not require authentication, so anyone who reaches it has all rights. Create users and ACLs, and then set ${code("auth_mode")} to ${code("required")}.`,
       )
     }
-    ${tabs(labels, tab, (id) => href(["access", id]))}${card("", html`<${View} />`)}
+    ${tabs(labels, tab, (id) => href(["access", id]))}
+    ${card(user ? `${labels[tab]} of ${user}` : "", html`<${View} user=${user} />`, link(href(["access", tab]), "Show all"))}
     ${tab === "acls" && isExternal && !hasNoRights(identity) && identityCard()}
   <//>`;
 }
@@ -84,9 +88,9 @@ function Users() {
         {
           label: "Access",
           cell: (it) => [
-            link(href(["access", "acls"], { q: it.name }), "Rights"),
+            link(href(["access", "acls"], { user: it.name }), "Rights"),
             " · ",
-            link(href(["access", "tokens"], { q: it.name }), "Tokens"),
+            link(href(["access", "tokens"], { user: it.name }), "Tokens"),
           ],
         },
         {
@@ -103,10 +107,11 @@ function Users() {
   );
 }
 
-function Tokens() {
+/** @param {{user?: string}} props */
+function Tokens({ user }) {
   /** @type {import("../lib/query.js").Query<Api.TokenInfo[]>} */
-  const query = useQuery([], (signal) =>
-    listAll((paging) => security("ListTokens", paging, signal), "tokens"),
+  const query = useQuery([user], (signal) =>
+    listAll((paging) => security("ListTokens", { user, ...paging }, signal), "tokens"),
   );
   return loaded(query, (rows) =>
     table({
@@ -141,13 +146,14 @@ function actionText({ action, deny }) {
   return deny ? `Deny ${enumLabel(action).toLowerCase()}` : enumLabel(action);
 }
 
-function Acls() {
+/** @param {{user?: string}} props */
+function Acls({ user }) {
   /** @type {import("../lib/query.js").Query<Api.AclEntry[]>} */
-  const query = useQuery([], async (signal) => {
+  const query = useQuery([user], async (signal) => {
     const { identity } = await loadSession();
     return can("ADMIN")
       ? listAll(async (paging) => {
-          const page = await security("ListAcls", paging, signal);
+          const page = await security("ListAcls", { principal: user, ...paging }, signal);
           return { ...page, entries: [...page.entries, ...page.denies] };
         }, "entries")
       : [...(identity?.acls ?? []), ...(identity?.denies ?? [])];
