@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from quorumq import errors
+from quorumq import RecordOptions, errors
 from quorumq.offsets import Time
 from quorumq.v1 import messaging_pb2 as pb
 from tests.conformance.delivery_backends import BACKENDS, DeliveryBackend, as_parameters
@@ -85,6 +85,18 @@ def test_a_cancelled_record_is_done_whoever_has_it(run: Run) -> None:
             assert await nothing_comes(consumer)
         (result,) = await work.client.admin.cancel_records(TOPIC, QUEUE, [(0, 2)])
         assert result.outcome == pb.SETTLEMENT_OUTCOME_ALREADY_SETTLED
+
+    run(scenario)
+
+
+@queues
+def test_a_delayed_record_has_no_age(run: Run) -> None:
+    async def scenario(work: Work) -> None:
+        await work.set_up(records=0)
+        await work.client.send(TOPIC, b"later", options=RecordOptions(delay_ms=3_600_000))
+        await asyncio.sleep(1)
+        (left,) = (await work.client.admin.describe_subscription(TOPIC, QUEUE)).partitions
+        assert (left.backlog_records, left.oldest_unsettled_ms) == (1, 0)
 
     run(scenario)
 

@@ -173,6 +173,6 @@ def test_statistics_leave_out_old_empty_groups_of_a_crowded_topic(monkeypatch):
         known = {
             one.name: one.backlog_records for one in sampled.subscriptions if not one.is_partial
         }
-        assert known == {"billing": 5, "pod-3": 4}
+        assert known == {"billing": 0, "pod-3": 4}  # The first has no offset yet.
 
     with_api.run(scenario, nodes=1)

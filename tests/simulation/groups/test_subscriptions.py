@@ -44,10 +44,10 @@ async def test_lag_and_members_appear_in_the_subscription_of_each_topic(cluster)
     await members[0].commit(3)
     await members[1].commit(99, 1, OTHER)
     assert await members[0].committed() == {(TOPIC, 0): 3, (OTHER, 1): 99}
-    for topic, lags in ((TOPIC, [2, 5]), (OTHER, [5, 0])):
+    for topic, lags in ((TOPIC, [2, None]), (OTHER, [None, 0])):
         request = admin.DescribeSubscriptionRequest(topic=topic, name="billing")
         rows = (await api.admin.describe_subscription(request, ANYONE)).partitions
-        assert [row.backlog_records for row in rows] == lags
+        assert [None if row.has_no_offset else row.backlog_records for row in rows] == lags
         assert [row.session_id for row in rows] == ids
     sessions = (await api.admin.list_sessions(admin.ListSessionsRequest(**NAMED), ANYONE)).sessions
     assert {one.session_id: one.partitions for one in sessions} == {ids[0]: [0], ids[1]: [1]}

@@ -130,8 +130,13 @@ class Backlog:
             next_offset=len(self._stored),
         )
         if unsettled:
-            told.oldest_unsettled_ms = self._clock.now_ms() - self._stored[floor].append_time_ms
+            due_at_ms = min(map(self._due_at_ms, unsettled))
+            told.oldest_unsettled_ms = max(0, self._clock.now_ms() - due_at_ms)
         return told
+
+    def _due_at_ms(self, offset: int) -> int:
+        record, _, append_time_ms = self._stored[offset]
+        return max(record.deliver_at_ms, append_time_ms + record.delay_ms)
 
     def _rank(self, offset: int) -> int:
         """Priorities would break the order of keys."""
