@@ -22,7 +22,7 @@ from node.cli.framework.listings import limited
 from node.cli.framework.numbers import limit_option
 from node.cli.framework.output import as_dict, record_dict, shown
 from node.cli.messages.kept_letters import keepers_of, list_kept, summarize_kept
-from node.cli.messages.merged_reader import MergedReader, read_by_time
+from node.cli.messages.merged_reader import MergedReader, read_by_time, warn_of_transactions
 from node.cli.messages.read import MESSAGE_BYTES_MAX
 from node.cli.nodes.operations import operate, wait_option
 from quorumq import Client, Reader, Record
@@ -141,6 +141,7 @@ async def _oldest_letters(
         async with read_by_time(client, open_reader(), open_reader) as reader:
             return await _read_all(reader, count + 1)
     letters, other_count = listing
+    await warn_of_transactions(client, topic)
     return await _read_listed(open_reader, letters, count + 1), other_count
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import aclosing, asynccontextmanager
 
 from node.base.records.merging import Ranked, merged
@@ -105,13 +105,18 @@ async def _read_some(reader: Reader, end: int, bytes_max: int) -> tuple[list[_It
     return items, False
 
 
-async def warn_of_transactions(client: Client, topic: str, starts: Mapping[int, int]) -> bool:
-    """Returns whether open transactions keep a reader from the end of some of these partitions."""
-    queries: dict[int, Start] = dict.fromkeys(starts, "latest")
+async def warn_of_transactions(
+    client: Client, topic: str, partitions: Iterable[int] | None = None
+) -> bool:
+    """Returns whether open transactions keep a reader from the end of some of these partitions,
+    by default of any."""
+    if partitions is None:
+        partitions = range((await client.admin.metadata(topic)).topics[0].partition_count)
+    queries: dict[int, Start] = dict.fromkeys(partitions, "latest")
     # In this order, records that arrive between the two calls are not taken for uncommitted ones.
     ends = await client.admin.list_offsets(topic, queries, include_uncommitted=True)
     stable = await client.admin.list_offsets(topic, queries)
-    held = [f"{at}:{stable[at].offset}" for at in starts if stable[at].offset < ends[at].offset]
+    held = [f"{at}:{stable[at].offset}" for at in queries if stable[at].offset < ends[at].offset]
     if held:
         failures.warn(
             f"open transactions hold back the records from {', '.join(held)} on;"

@@ -14,6 +14,7 @@ from node.cli.framework.listings import limited
 from node.cli.framework.numbers import limit_option
 from node.cli.framework.output import as_dict, record_dict, shown_time
 from node.cli.framework.session import change, current_output, parse_number_pair, run
+from node.cli.messages.merged_reader import warn_of_transactions
 from node.cli.messages.read import readable_value, start_option
 from node.cli.nodes.disk_space import warn_of_holders
 from node.cli.resources.subscriptions import queue_or_subscription_arguments, subscription_arguments
@@ -125,7 +126,9 @@ def browse(
         ):
             found.append(record)
             if len(found) > count:
-                break
+                return found
+        partition = given["partition"]
+        await warn_of_transactions(client, topic, None if partition is None else [partition])
         return found
 
     rows = [_browsed_dict(record) for record in limited(run(work), count, "--count")]

@@ -147,8 +147,14 @@ async def test_an_open_transaction_is_not_the_end(console, client, cluster):
         await console.open(f"topics/ledger/records?start={start}")
         await console.shows("Later records of partition 0 wait behind an open transaction.")
         await console.shows("Read 1 record. No others can be read now.")
-    ended = await quorumq(cluster, "read", "ledger", "--filter", 'key == "a"')
-    assert "open transactions hold back the records from 0:1 on" in ended.err
+    await client.admin.create_subscription("ledger", "books", kind="queue")
+    for command in (
+        "record browse ledger books",
+        "dlq list ledger",
+        'read ledger --filter key=="a"',
+    ):
+        ended = await quorumq(cluster, *command.split())
+        assert "open transactions hold back the records from 0:1 on" in ended.err
     assert ended.err.endswith("continue with --offsets 0:1\n")
     await transaction.commit()
 
