@@ -121,3 +121,4 @@ CONSENT: Final = 30  # A purge ends where its preview has, and a move can empty 
 TRANSACTION_INPUTS: Final = 30  # A coordinator knows where its transaction consumes records.
 UNSEEN_RECORDS: Final = 30  # A queue that counts every delivery can have suspects too.
 KEPT_LETTERS: Final = 30  # A queue keeps the dead letters that have nowhere to go.
+KEY_HASHES: Final = 30  # A topic names the hash of its keys, and a change raises its epoch.

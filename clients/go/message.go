@@ -43,7 +43,7 @@ type Message struct {
 }
 
 // PartitionForKey returns the partition of a key in a topic that has the given numbers of partitions and hash slots,
-// and its initial slot map. Both numbers must be positive.
+// its initial slot map and the default key_hash. Both numbers must be positive.
 func PartitionForKey(key []byte, partitions, hashSlots int) int {
 	return int(crc32.ChecksumIEEE(key) % uint32(hashSlots) % uint32(partitions))
 }
@@ -63,6 +63,18 @@ func kafkaPartition(key []byte, partitions int) int {
 	}
 	hash = (hash ^ hash>>13) * factor
 	return int((hash^hash>>15)&0x7fffffff) % partitions
+}
+
+// partitionIn returns the partition of a key or dedup id, whose CRC-32 is hash, by the topic's key_hash setting.
+func partitionIn(topic *pb.TopicMetadata, key []byte, hash uint32) int {
+	switch topic.KeyHash {
+	case pb.KeyHash_KEY_HASH_MURMUR2:
+		return kafkaPartition(key, int(topic.PartitionCount))
+	case pb.KeyHash_KEY_HASH_CRC32:
+		return int(hash % topic.PartitionCount)
+	default:
+		return partitionForHash(hash, topic)
+	}
 }
 
 func partitionForHash(hash uint32, topic *pb.TopicMetadata) int {

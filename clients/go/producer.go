@@ -42,7 +42,7 @@ type ProducerOptions struct {
 	Compression Compression
 	// DeliveryTimeout is the time from Send until an unacknowledged record fails. The default is two minutes.
 	DeliveryTimeout time.Duration
-	// KafkaKeyHash chooses the partition of a key as Kafka's Java client does.
+	// KafkaKeyHash chooses the partition of a key as Kafka's Java client does, if the topic does not set key_hash.
 	KafkaKeyHash bool
 }
 
@@ -241,12 +241,13 @@ func (p *Producer) route(m *Message, r *encodedRecord) (*sendQueue, *Error) {
 	switch {
 	case m.Partition != nil:
 		partition = *m.Partition
-	case m.Key != nil && p.options.KafkaKeyHash:
+	case m.Key != nil && p.options.KafkaKeyHash && p.routing.KeyHash == pb.KeyHash_KEY_HASH_UNSPECIFIED:
 		partition, r.isPinned = kafkaPartition(m.Key, len(p.queues)), true
 	case m.Key != nil:
-		partition = partitionForHash(r.keyHash, p.routing)
+		partition = partitionIn(p.routing, m.Key, r.keyHash)
 	case m.DedupID != "":
-		partition = partitionForHash(crc32.ChecksumIEEE([]byte(m.DedupID)), p.routing)
+		id := []byte(m.DedupID)
+		partition = partitionIn(p.routing, id, crc32.ChecksumIEEE(id))
 	default:
 		return p.stickyQueue(), nil
 	}

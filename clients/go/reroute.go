@@ -61,8 +61,8 @@ func (p *Producer) redistribute(b *batch, source *sendQueue) {
 	pieces := map[*sendQueue]*batch{}
 	for framed, serialized := range b.records() {
 		q := source
-		if hash, ok := routingHash(serialized); ok && !b.pinned[len(b.places)] {
-			q = p.queue(partitionForHash(hash, p.routing), source.identity == nil)
+		if key, ok := routingKey(serialized); ok && !b.pinned[len(b.places)] {
+			q = p.queue(partitionIn(p.routing, key, crc32.ChecksumIEEE(key)), source.identity == nil)
 		}
 		if pieces[q] == nil {
 			pieces[q] = b.newPiece()
@@ -74,14 +74,14 @@ func (p *Producer) redistribute(b *batch, source *sendQueue) {
 	p.buffer.replace(b)
 }
 
-// routingHash returns the hash of a serialized record's key, or else of its dedup id.
-func routingHash(serialized []byte) (hash uint32, ok bool) {
+// routingKey returns a serialized record's key, or else its dedup id.
+func routingKey(serialized []byte) (key []byte, ok bool) {
 	var record pb.Record
 	if proto.Unmarshal(serialized, &record) != nil {
-		return 0, false
+		return nil, false
 	}
 	if record.Key != nil {
-		return crc32.ChecksumIEEE(record.Key), true
+		return record.Key, true
 	}
-	return crc32.ChecksumIEEE([]byte(record.DedupId)), record.DedupId != ""
+	return []byte(record.DedupId), record.DedupId != ""
 }

@@ -15,6 +15,7 @@ from copy import deepcopy
 from dataclasses import dataclass, replace
 from itertools import filterfalse
 
+from cluster import features
 from cluster.api import Cluster
 from cluster.controller import commands as c
 from cluster.controller.model import OperationKind
@@ -56,6 +57,7 @@ from node.store.metadata.topics.topic_settings import (
     TIERING_FIELDS,
     asks_for_tiering,
     feature_level_of,
+    settings_of,
     violations,
     with_defaults,
 )
@@ -98,6 +100,8 @@ class AdminTopics:
         created_id = ""
         if topic is None:
             self.tiering.check_limits(None, config, "config")
+            if config.key_hash:
+                await self.router.ensure_cluster_version(features.KEY_HASHES)
             if request.validate_only:
                 return pb.CreateTopicResponse(topic=self._preview(make()))
             created_id = await self._create(make, deadline)
@@ -193,7 +197,7 @@ class AdminTopics:
         topic_id = _requested_topic_id(request)
         await self.access.current(deadline)
         topic, command, partitions = self._alteration(name, topic_id, request)
-        await self.tiering.check_change(topic, command.settings, deadline)
+        await self._check_change(topic, command, deadline)
         if partitions > topic.partitions:
             self.growth.check(
                 replace(topic, replication_factor=command.replication_factor), partitions
@@ -212,6 +216,8 @@ class AdminTopics:
         reply = await self.access.command(
             lambda: self._alteration(name, topic.topic_id, request)[1], t.TopicAltered, deadline
         )
+        if request.config.key_hash or "key_hash" in request.update_mask.paths:
+            await self.growth.await_key_hash(topic, deadline)
         if partitions > topic.partitions:
             await self.growth.grow(topic, partitions, deadline)
         topic = self.access.replicated_topic_here(name, topic_id)
@@ -219,6 +225,13 @@ class AdminTopics:
             topic=topic_info(topic),
             operation_id=reply.operation_id or self._replication_operation(topic),
         )
+
+    async def _check_change(self, topic: Topic, command: t.AlterTopic, deadline: Deadline) -> None:
+        await self.tiering.check_change(topic, command.settings, deadline)
+        if pb.TopicConfig.FromString(command.settings).key_hash != settings_of(topic).key_hash:
+            await self.router.ensure_cluster_version(features.KEY_HASHES)
+        if command.moves_keys:
+            await self.growth.check_partitions(topic, deadline)
 
     async def planned_topic(self, request: pb.AlterTopicRequest, call: Call) -> Topic:
         """Checks a request, and returns the topic with the settings that it would store."""
@@ -246,7 +259,7 @@ class AdminTopics:
         """Makes the checks that `alter_command` cannot, and moves a shared topic if it needs that.
         Raises RequestRefused."""
         topic, command, partitions = self._alteration(name, topic_id, request)
-        await self.tiering.check_change(topic, command.settings, deadline)
+        await self._check_change(topic, command, deadline)
         if _needs_own_group(topic, command, partitions, request) and not request.validate_only:
             await dedicate(self.cluster, self.access, topic, deadline)
 
@@ -294,11 +307,13 @@ class AdminTopics:
         # A mirror's settings are those of its source, and only the factor is its own.
         keeps_settings = topic.mirror and list(named_fields) == ["replication_factor"]
         settings = stored_settings(new, self._feature_level, pending)
+        knows_hashes = self.access.catalog.counters.machine_version >= features.KEY_HASHES
         command = t.AlterTopic(
             topic_id=topic.topic_id,
             settings_version=topic.settings_version,
             settings=topic.settings if keeps_settings else settings,
             replication_factor=factor,
+            moves_keys=knows_hashes and new.key_hash != old.key_hash and topic.partitions > 1,
         )
         return topic, command, new.partitions
 
@@ -377,13 +392,13 @@ def _refuse_violations(problems: list[tuple[str, str]]) -> None:
 def _refuse_other_settings(topic: Topic, config: pb.TopicConfig, by_policy: int) -> None:
     """Raises RequestRefused ALREADY_EXISTS unless the settings asked for are those that hold.
     A replication factor or feature level that is not given may be any: the default depends on the
-    nodes that there were. Any number of partitions that the topic has had is accepted, so that
-    programs which create their topics at startup keep working."""
+    nodes that there were. So may a key hash, and any number of partitions that the topic has had is
+    accepted, so that programs which create their topics at startup keep working."""
     asked = with_defaults(config)
     existing = with_defaults(topic_config(topic))
     if any(len(growth.boundary_offsets) == asked.partitions for growth in topic.growths):
         asked.partitions = existing.partitions
-    for name in ("replication_factor", "feature_level"):
+    for name in ("replication_factor", "feature_level", "key_hash"):
         if not config.HasField(name):
             setattr(asked, name, getattr(existing, name))
     asked.ClearField("placement")
@@ -433,7 +448,7 @@ def stored_settings(config: pb.TopicConfig, feature_level: int, pending: int) ->
         kept.replication_factor = pending
     if not kept.dedup_overflow:
         kept.ClearField("dedup_overflow")  # older nodes could not read UNSPECIFIED
-    for name in TIERING_FIELDS:
+    for name in (*TIERING_FIELDS, "key_hash"):
         if not getattr(kept, name):
             kept.ClearField(name)  # The settings then have no field that older nodes lack.
     if not kept.HasField("feature_level"):

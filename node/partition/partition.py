@@ -219,6 +219,13 @@ class Partition:
         """Returns the first offset from `offset` on whose record has not been removed."""
         return skip_gaps(max(offset, self.first_offset), self.holes, self.compacted)
 
+    def last_stored_before(self, end: int) -> int | None:
+        """Returns the highest offset below `end` whose record is stored."""
+        last = self.compacted.skip_back(end - 1)
+        while holes := self.holes.within(last, last + 1):
+            last = self.compacted.skip_back(holes[0].first_offset - 1)
+        return last if last >= self.first_offset else None
+
     def stored_bits(self, base: int, count: int) -> int:
         """Returns which of `count` offsets from `base` on have a record."""
         first = max(base, self.first_offset)

@@ -6,6 +6,7 @@ public `RecordBatch` message: what a consumer parses must agree with what the no
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Sequence
 
 import zstandard
@@ -69,8 +70,7 @@ def _split(data: bytes) -> list[batches.PartitionShare]:
         return completed(
             batches.split_by_partition(
                 data,
-                hash_slots=16,
-                partition_of_slot=lambda slot: slot % 3,
+                partition_of=lambda key: zlib.crc32(key) % 3,
                 keyless_partition=0,
                 uncompressed_bytes_max=_BYTES_MAX,
             )

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import resource
 import struct
+import zlib
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -66,8 +67,7 @@ def _produce(batch: bytes, *, has_partition: bool) -> None:
         shares = completed(
             split_by_partition(
                 batch,
-                hash_slots=2,
-                partition_of_slot=lambda slot: slot,
+                partition_of=lambda key: zlib.crc32(key) % 2,
                 keyless_partition=0,
                 uncompressed_bytes_max=_LIMITS.batch_bytes_max,
             )

@@ -71,6 +71,61 @@ func (DedupOverflow) EnumDescriptor() ([]byte, []int) {
 	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{0}
 }
 
+type KeyHash int32
+
+const (
+	KeyHash_KEY_HASH_UNSPECIFIED KeyHash = 0
+	KeyHash_KEY_HASH_QUORUMQ     KeyHash = 1
+	KeyHash_KEY_HASH_MURMUR2     KeyHash = 2
+	KeyHash_KEY_HASH_CRC32       KeyHash = 3
+	KeyHash_KEY_HASH_UNKNOWN     KeyHash = 4
+)
+
+// Enum value maps for KeyHash.
+var (
+	KeyHash_name = map[int32]string{
+		0: "KEY_HASH_UNSPECIFIED",
+		1: "KEY_HASH_QUORUMQ",
+		2: "KEY_HASH_MURMUR2",
+		3: "KEY_HASH_CRC32",
+		4: "KEY_HASH_UNKNOWN",
+	}
+	KeyHash_value = map[string]int32{
+		"KEY_HASH_UNSPECIFIED": 0,
+		"KEY_HASH_QUORUMQ":     1,
+		"KEY_HASH_MURMUR2":     2,
+		"KEY_HASH_CRC32":       3,
+		"KEY_HASH_UNKNOWN":     4,
+	}
+)
+
+func (x KeyHash) Enum() *KeyHash {
+	p := new(KeyHash)
+	*p = x
+	return p
+}
+
+func (x KeyHash) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (KeyHash) Descriptor() protoreflect.EnumDescriptor {
+	return file_quorumq_v1_admin_proto_enumTypes[1].Descriptor()
+}
+
+func (KeyHash) Type() protoreflect.EnumType {
+	return &file_quorumq_v1_admin_proto_enumTypes[1]
+}
+
+func (x KeyHash) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use KeyHash.Descriptor instead.
+func (KeyHash) EnumDescriptor() ([]byte, []int) {
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{1}
+}
+
 type Placement int32
 
 const (
@@ -104,11 +159,11 @@ func (x Placement) String() string {
 }
 
 func (Placement) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[1].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[2].Descriptor()
 }
 
 func (Placement) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[1]
+	return &file_quorumq_v1_admin_proto_enumTypes[2]
 }
 
 func (x Placement) Number() protoreflect.EnumNumber {
@@ -117,7 +172,7 @@ func (x Placement) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Placement.Descriptor instead.
 func (Placement) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{1}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{2}
 }
 
 type ReplicaRole int32
@@ -153,11 +208,11 @@ func (x ReplicaRole) String() string {
 }
 
 func (ReplicaRole) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[2].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[3].Descriptor()
 }
 
 func (ReplicaRole) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[2]
+	return &file_quorumq_v1_admin_proto_enumTypes[3]
 }
 
 func (x ReplicaRole) Number() protoreflect.EnumNumber {
@@ -166,7 +221,7 @@ func (x ReplicaRole) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ReplicaRole.Descriptor instead.
 func (ReplicaRole) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{2}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{3}
 }
 
 type SubscriptionKind int32
@@ -202,11 +257,11 @@ func (x SubscriptionKind) String() string {
 }
 
 func (SubscriptionKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[3].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[4].Descriptor()
 }
 
 func (SubscriptionKind) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[3]
+	return &file_quorumq_v1_admin_proto_enumTypes[4]
 }
 
 func (x SubscriptionKind) Number() protoreflect.EnumNumber {
@@ -215,7 +270,7 @@ func (x SubscriptionKind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use SubscriptionKind.Descriptor instead.
 func (SubscriptionKind) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{3}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{4}
 }
 
 type RecordState int32
@@ -257,11 +312,11 @@ func (x RecordState) String() string {
 }
 
 func (RecordState) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[4].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[5].Descriptor()
 }
 
 func (RecordState) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[4]
+	return &file_quorumq_v1_admin_proto_enumTypes[5]
 }
 
 func (x RecordState) Number() protoreflect.EnumNumber {
@@ -270,7 +325,7 @@ func (x RecordState) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use RecordState.Descriptor instead.
 func (RecordState) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{4}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{5}
 }
 
 type NodeState int32
@@ -315,11 +370,11 @@ func (x NodeState) String() string {
 }
 
 func (NodeState) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[5].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[6].Descriptor()
 }
 
 func (NodeState) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[5]
+	return &file_quorumq_v1_admin_proto_enumTypes[6]
 }
 
 func (x NodeState) Number() protoreflect.EnumNumber {
@@ -328,7 +383,7 @@ func (x NodeState) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use NodeState.Descriptor instead.
 func (NodeState) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{5}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{6}
 }
 
 type ProblemSeverity int32
@@ -367,11 +422,11 @@ func (x ProblemSeverity) String() string {
 }
 
 func (ProblemSeverity) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[6].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[7].Descriptor()
 }
 
 func (ProblemSeverity) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[6]
+	return &file_quorumq_v1_admin_proto_enumTypes[7]
 }
 
 func (x ProblemSeverity) Number() protoreflect.EnumNumber {
@@ -380,7 +435,7 @@ func (x ProblemSeverity) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ProblemSeverity.Descriptor instead.
 func (ProblemSeverity) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{6}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{7}
 }
 
 type TransferKind int32
@@ -416,11 +471,11 @@ func (x TransferKind) String() string {
 }
 
 func (TransferKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[7].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[8].Descriptor()
 }
 
 func (TransferKind) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[7]
+	return &file_quorumq_v1_admin_proto_enumTypes[8]
 }
 
 func (x TransferKind) Number() protoreflect.EnumNumber {
@@ -429,7 +484,7 @@ func (x TransferKind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use TransferKind.Descriptor instead.
 func (TransferKind) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{7}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{8}
 }
 
 type OperationKind int32
@@ -477,11 +532,11 @@ func (x OperationKind) String() string {
 }
 
 func (OperationKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[8].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[9].Descriptor()
 }
 
 func (OperationKind) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[8]
+	return &file_quorumq_v1_admin_proto_enumTypes[9]
 }
 
 func (x OperationKind) Number() protoreflect.EnumNumber {
@@ -490,7 +545,7 @@ func (x OperationKind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use OperationKind.Descriptor instead.
 func (OperationKind) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{8}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{9}
 }
 
 type OperationState int32
@@ -532,11 +587,11 @@ func (x OperationState) String() string {
 }
 
 func (OperationState) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[9].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[10].Descriptor()
 }
 
 func (OperationState) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[9]
+	return &file_quorumq_v1_admin_proto_enumTypes[10]
 }
 
 func (x OperationState) Number() protoreflect.EnumNumber {
@@ -545,7 +600,7 @@ func (x OperationState) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use OperationState.Descriptor instead.
 func (OperationState) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{9}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{10}
 }
 
 type RecordPresence int32
@@ -587,11 +642,11 @@ func (x RecordPresence) String() string {
 }
 
 func (RecordPresence) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[10].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[11].Descriptor()
 }
 
 func (RecordPresence) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[10]
+	return &file_quorumq_v1_admin_proto_enumTypes[11]
 }
 
 func (x RecordPresence) Number() protoreflect.EnumNumber {
@@ -600,7 +655,7 @@ func (x RecordPresence) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use RecordPresence.Descriptor instead.
 func (RecordPresence) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{10}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{11}
 }
 
 type OriginKind int32
@@ -636,11 +691,11 @@ func (x OriginKind) String() string {
 }
 
 func (OriginKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[11].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[12].Descriptor()
 }
 
 func (OriginKind) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[11]
+	return &file_quorumq_v1_admin_proto_enumTypes[12]
 }
 
 func (x OriginKind) Number() protoreflect.EnumNumber {
@@ -649,7 +704,7 @@ func (x OriginKind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use OriginKind.Descriptor instead.
 func (OriginKind) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{11}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{12}
 }
 
 type TraceState int32
@@ -718,11 +773,11 @@ func (x TraceState) String() string {
 }
 
 func (TraceState) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[12].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[13].Descriptor()
 }
 
 func (TraceState) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[12]
+	return &file_quorumq_v1_admin_proto_enumTypes[13]
 }
 
 func (x TraceState) Number() protoreflect.EnumNumber {
@@ -731,7 +786,7 @@ func (x TraceState) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use TraceState.Descriptor instead.
 func (TraceState) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{12}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{13}
 }
 
 type WaitReason int32
@@ -812,11 +867,11 @@ func (x WaitReason) String() string {
 }
 
 func (WaitReason) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[13].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[14].Descriptor()
 }
 
 func (WaitReason) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[13]
+	return &file_quorumq_v1_admin_proto_enumTypes[14]
 }
 
 func (x WaitReason) Number() protoreflect.EnumNumber {
@@ -825,7 +880,7 @@ func (x WaitReason) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WaitReason.Descriptor instead.
 func (WaitReason) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{13}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{14}
 }
 
 type TopicConfig struct {
@@ -849,6 +904,7 @@ type TopicConfig struct {
 	Placement             *Placement             `protobuf:"varint,17,opt,name=placement,proto3,enum=quorumq.v1.Placement,oneof" json:"placement,omitempty"`
 	LocalRetentionBytes   *uint64                `protobuf:"varint,18,opt,name=local_retention_bytes,json=localRetentionBytes,proto3,oneof" json:"local_retention_bytes,omitempty"`
 	LocalRetentionMs      *int64                 `protobuf:"varint,19,opt,name=local_retention_ms,json=localRetentionMs,proto3,oneof" json:"local_retention_ms,omitempty"`
+	KeyHash               *KeyHash               `protobuf:"varint,20,opt,name=key_hash,json=keyHash,proto3,enum=quorumq.v1.KeyHash,oneof" json:"key_hash,omitempty"`
 	unknownFields         protoimpl.UnknownFields
 	sizeCache             protoimpl.SizeCache
 }
@@ -1014,6 +1070,13 @@ func (x *TopicConfig) GetLocalRetentionMs() int64 {
 		return *x.LocalRetentionMs
 	}
 	return 0
+}
+
+func (x *TopicConfig) GetKeyHash() KeyHash {
+	if x != nil && x.KeyHash != nil {
+		return *x.KeyHash
+	}
+	return KeyHash_KEY_HASH_UNSPECIFIED
 }
 
 type TopicInfo struct {
@@ -3888,6 +3951,8 @@ type GetMetadataRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Topics        []string               `protobuf:"bytes,1,rep,name=topics,proto3" json:"topics,omitempty"`
 	AcceptGrowth  bool                   `protobuf:"varint,2,opt,name=accept_growth,json=acceptGrowth,proto3" json:"accept_growth,omitempty"`
+	ChooseKeyHash bool                   `protobuf:"varint,3,opt,name=choose_key_hash,json=chooseKeyHash,proto3" json:"choose_key_hash,omitempty"`
+	SourceKeyHash KeyHash                `protobuf:"varint,4,opt,name=source_key_hash,json=sourceKeyHash,proto3,enum=quorumq.v1.KeyHash" json:"source_key_hash,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3934,6 +3999,20 @@ func (x *GetMetadataRequest) GetAcceptGrowth() bool {
 		return x.AcceptGrowth
 	}
 	return false
+}
+
+func (x *GetMetadataRequest) GetChooseKeyHash() bool {
+	if x != nil {
+		return x.ChooseKeyHash
+	}
+	return false
+}
+
+func (x *GetMetadataRequest) GetSourceKeyHash() KeyHash {
+	if x != nil {
+		return x.SourceKeyHash
+	}
+	return KeyHash_KEY_HASH_UNSPECIFIED
 }
 
 type NodeEndpoint struct {
@@ -4070,6 +4149,7 @@ type TopicMetadata struct {
 	FeatureLevel   uint32                 `protobuf:"varint,10,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
 	Error          *Error                 `protobuf:"bytes,11,opt,name=error,proto3,oneof" json:"error,omitempty"`
 	Growths        []*PartitionGrowth     `protobuf:"bytes,12,rep,name=growths,proto3" json:"growths,omitempty"`
+	KeyHash        KeyHash                `protobuf:"varint,13,opt,name=key_hash,json=keyHash,proto3,enum=quorumq.v1.KeyHash" json:"key_hash,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -4186,6 +4266,13 @@ func (x *TopicMetadata) GetGrowths() []*PartitionGrowth {
 		return x.Growths
 	}
 	return nil
+}
+
+func (x *TopicMetadata) GetKeyHash() KeyHash {
+	if x != nil {
+		return x.KeyHash
+	}
+	return KeyHash_KEY_HASH_UNSPECIFIED
 }
 
 type GetMetadataResponse struct {
@@ -12419,8 +12506,7 @@ var File_quorumq_v1_admin_proto protoreflect.FileDescriptor
 const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16quorumq/v1/admin.proto\x12\n" +
-	"quorumq.v1\x1a google/protobuf/field_mask.proto\x1a\x1cquorumq/v1/connections.proto\x1a\x17quorumq/v1/errors.proto\x1a\x17quorumq/v1/events.proto\x1a\x1aquorumq/v1/messaging.proto\x1a\x17quorumq/v1/queues.proto\x1a\x18quorumq/v1/records.proto\"\xd9\n" +
-	"\n" +
+	"quorumq.v1\x1a google/protobuf/field_mask.proto\x1a\x1cquorumq/v1/connections.proto\x1a\x17quorumq/v1/errors.proto\x1a\x17quorumq/v1/events.proto\x1a\x1aquorumq/v1/messaging.proto\x1a\x17quorumq/v1/queues.proto\x1a\x18quorumq/v1/records.proto\"\x9b\v\n" +
 	"\vTopicConfig\x12#\n" +
 	"\n" +
 	"partitions\x18\x01 \x01(\rH\x00R\n" +
@@ -12446,7 +12532,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x17retention_keeps_backlog\x18\x10 \x01(\bH\x0fR\x15retentionKeepsBacklog\x88\x01\x01\x128\n" +
 	"\tplacement\x18\x11 \x01(\x0e2\x15.quorumq.v1.PlacementH\x10R\tplacement\x88\x01\x01\x127\n" +
 	"\x15local_retention_bytes\x18\x12 \x01(\x04H\x11R\x13localRetentionBytes\x88\x01\x01\x121\n" +
-	"\x12local_retention_ms\x18\x13 \x01(\x03H\x12R\x10localRetentionMs\x88\x01\x01B\r\n" +
+	"\x12local_retention_ms\x18\x13 \x01(\x03H\x12R\x10localRetentionMs\x88\x01\x01\x123\n" +
+	"\bkey_hash\x18\x14 \x01(\x0e2\x13.quorumq.v1.KeyHashH\x13R\akeyHash\x88\x01\x01B\r\n" +
 	"\v_partitionsB\x15\n" +
 	"\x13_replication_factorB\x12\n" +
 	"\x10_retention_bytesB\x0f\n" +
@@ -12466,7 +12553,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"_placementB\x18\n" +
 	"\x16_local_retention_bytesB\x15\n" +
-	"\x13_local_retention_msJ\x06\b\xe8\a\x10\xec\a\"\xb8\x04\n" +
+	"\x13_local_retention_msB\v\n" +
+	"\t_key_hashJ\x06\b\xe8\a\x10\xec\a\"\xb8\x04\n" +
 	"\tTopicInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\tR\atopicId\x12/\n" +
@@ -12786,10 +12874,12 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x1dDescribeConsumerGroupResponse\x123\n" +
 	"\x05group\x18\x01 \x01(\v2\x1d.quorumq.v1.ConsumerGroupInfoR\x05group\x129\n" +
 	"\amembers\x18\x02 \x03(\v2\x1f.quorumq.v1.ConsumerGroupMemberR\amembers\x126\n" +
-	"\x06topics\x18\x03 \x03(\v2\x1e.quorumq.v1.ConsumerGroupTopicR\x06topics\"Q\n" +
+	"\x06topics\x18\x03 \x03(\v2\x1e.quorumq.v1.ConsumerGroupTopicR\x06topics\"\xb6\x01\n" +
 	"\x12GetMetadataRequest\x12\x16\n" +
 	"\x06topics\x18\x01 \x03(\tR\x06topics\x12#\n" +
-	"\raccept_growth\x18\x02 \x01(\bR\facceptGrowth\"d\n" +
+	"\raccept_growth\x18\x02 \x01(\bR\facceptGrowth\x12&\n" +
+	"\x0fchoose_key_hash\x18\x03 \x01(\bR\rchooseKeyHash\x12;\n" +
+	"\x0fsource_key_hash\x18\x04 \x01(\x0e2\x13.quorumq.v1.KeyHashR\rsourceKeyHash\"d\n" +
 	"\fNodeEndpoint\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12'\n" +
 	"\x0fclient_endpoint\x18\x02 \x01(\tR\x0eclientEndpoint\x12\x12\n" +
@@ -12798,7 +12888,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12/\n" +
 	"\x06leader\x18\x02 \x01(\v2\x12.quorumq.v1.LeaderH\x00R\x06leader\x88\x01\x01\x12(\n" +
 	"\x10replica_node_ids\x18\x03 \x03(\x04R\x0ereplicaNodeIdsB\t\n" +
-	"\a_leader\"\xef\x03\n" +
+	"\a_leader\"\x9f\x04\n" +
 	"\rTopicMetadata\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\tR\atopicId\x12'\n" +
@@ -12815,7 +12905,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\rfeature_level\x18\n" +
 	" \x01(\rR\ffeatureLevel\x12,\n" +
 	"\x05error\x18\v \x01(\v2\x11.quorumq.v1.ErrorH\x00R\x05error\x88\x01\x01\x125\n" +
-	"\agrowths\x18\f \x03(\v2\x1b.quorumq.v1.PartitionGrowthR\agrowthsB\b\n" +
+	"\agrowths\x18\f \x03(\v2\x1b.quorumq.v1.PartitionGrowthR\agrowths\x12.\n" +
+	"\bkey_hash\x18\r \x01(\x0e2\x13.quorumq.v1.KeyHashR\akeyHashB\b\n" +
 	"\x06_error\"\xdf\x01\n" +
 	"\x13GetMetadataResponse\x12\x1d\n" +
 	"\n" +
@@ -13671,7 +13762,13 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\rDedupOverflow\x12\x1e\n" +
 	"\x1aDEDUP_OVERFLOW_UNSPECIFIED\x10\x00\x12\x1f\n" +
 	"\x1bDEDUP_OVERFLOW_EVICT_OLDEST\x10\x01\x12\x19\n" +
-	"\x15DEDUP_OVERFLOW_REFUSE\x10\x02*U\n" +
+	"\x15DEDUP_OVERFLOW_REFUSE\x10\x02*y\n" +
+	"\aKeyHash\x12\x18\n" +
+	"\x14KEY_HASH_UNSPECIFIED\x10\x00\x12\x14\n" +
+	"\x10KEY_HASH_QUORUMQ\x10\x01\x12\x14\n" +
+	"\x10KEY_HASH_MURMUR2\x10\x02\x12\x12\n" +
+	"\x0eKEY_HASH_CRC32\x10\x03\x12\x14\n" +
+	"\x10KEY_HASH_UNKNOWN\x10\x04*U\n" +
 	"\tPlacement\x12\x19\n" +
 	"\x15PLACEMENT_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13PLACEMENT_DEDICATED\x10\x01\x12\x14\n" +
@@ -13842,465 +13939,469 @@ func file_quorumq_v1_admin_proto_rawDescGZIP() []byte {
 	return file_quorumq_v1_admin_proto_rawDescData
 }
 
-var file_quorumq_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 14)
+var file_quorumq_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 15)
 var file_quorumq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 152)
 var file_quorumq_v1_admin_proto_goTypes = []any{
 	(DedupOverflow)(0),                    // 0: quorumq.v1.DedupOverflow
-	(Placement)(0),                        // 1: quorumq.v1.Placement
-	(ReplicaRole)(0),                      // 2: quorumq.v1.ReplicaRole
-	(SubscriptionKind)(0),                 // 3: quorumq.v1.SubscriptionKind
-	(RecordState)(0),                      // 4: quorumq.v1.RecordState
-	(NodeState)(0),                        // 5: quorumq.v1.NodeState
-	(ProblemSeverity)(0),                  // 6: quorumq.v1.ProblemSeverity
-	(TransferKind)(0),                     // 7: quorumq.v1.TransferKind
-	(OperationKind)(0),                    // 8: quorumq.v1.OperationKind
-	(OperationState)(0),                   // 9: quorumq.v1.OperationState
-	(RecordPresence)(0),                   // 10: quorumq.v1.RecordPresence
-	(OriginKind)(0),                       // 11: quorumq.v1.OriginKind
-	(TraceState)(0),                       // 12: quorumq.v1.TraceState
-	(WaitReason)(0),                       // 13: quorumq.v1.WaitReason
-	(*TopicConfig)(nil),                   // 14: quorumq.v1.TopicConfig
-	(*TopicInfo)(nil),                     // 15: quorumq.v1.TopicInfo
-	(*CreateTopicRequest)(nil),            // 16: quorumq.v1.CreateTopicRequest
-	(*CreateTopicResponse)(nil),           // 17: quorumq.v1.CreateTopicResponse
-	(*AlterTopicRequest)(nil),             // 18: quorumq.v1.AlterTopicRequest
-	(*AlterTopicResponse)(nil),            // 19: quorumq.v1.AlterTopicResponse
-	(*DeleteTopicRequest)(nil),            // 20: quorumq.v1.DeleteTopicRequest
-	(*DeleteTopicResponse)(nil),           // 21: quorumq.v1.DeleteTopicResponse
-	(*DescribeTopicRequest)(nil),          // 22: quorumq.v1.DescribeTopicRequest
-	(*ReplicaInfo)(nil),                   // 23: quorumq.v1.ReplicaInfo
-	(*PartitionDescription)(nil),          // 24: quorumq.v1.PartitionDescription
-	(*PartitionTransaction)(nil),          // 25: quorumq.v1.PartitionTransaction
-	(*DescribeTopicResponse)(nil),         // 26: quorumq.v1.DescribeTopicResponse
-	(*ListTopicsRequest)(nil),             // 27: quorumq.v1.ListTopicsRequest
-	(*ListTopicsResponse)(nil),            // 28: quorumq.v1.ListTopicsResponse
-	(*SubscriptionConfig)(nil),            // 29: quorumq.v1.SubscriptionConfig
-	(*SubscriptionInfo)(nil),              // 30: quorumq.v1.SubscriptionInfo
-	(*CreateSubscriptionRequest)(nil),     // 31: quorumq.v1.CreateSubscriptionRequest
-	(*CreateSubscriptionResponse)(nil),    // 32: quorumq.v1.CreateSubscriptionResponse
-	(*AlterSubscriptionRequest)(nil),      // 33: quorumq.v1.AlterSubscriptionRequest
-	(*AlterSubscriptionResponse)(nil),     // 34: quorumq.v1.AlterSubscriptionResponse
-	(*DeleteSubscriptionRequest)(nil),     // 35: quorumq.v1.DeleteSubscriptionRequest
-	(*DeleteSubscriptionResponse)(nil),    // 36: quorumq.v1.DeleteSubscriptionResponse
-	(*DescribeSubscriptionRequest)(nil),   // 37: quorumq.v1.DescribeSubscriptionRequest
-	(*SubscriptionPartition)(nil),         // 38: quorumq.v1.SubscriptionPartition
-	(*DescribeSubscriptionResponse)(nil),  // 39: quorumq.v1.DescribeSubscriptionResponse
-	(*ListSubscriptionsRequest)(nil),      // 40: quorumq.v1.ListSubscriptionsRequest
-	(*ListSubscriptionsResponse)(nil),     // 41: quorumq.v1.ListSubscriptionsResponse
-	(*ConsumerGroupInfo)(nil),             // 42: quorumq.v1.ConsumerGroupInfo
-	(*ConsumerGroupMember)(nil),           // 43: quorumq.v1.ConsumerGroupMember
-	(*ConsumerGroupAssignment)(nil),       // 44: quorumq.v1.ConsumerGroupAssignment
-	(*ConsumerGroupTopic)(nil),            // 45: quorumq.v1.ConsumerGroupTopic
-	(*ListConsumerGroupsRequest)(nil),     // 46: quorumq.v1.ListConsumerGroupsRequest
-	(*ListConsumerGroupsResponse)(nil),    // 47: quorumq.v1.ListConsumerGroupsResponse
-	(*DeleteConsumerGroupRequest)(nil),    // 48: quorumq.v1.DeleteConsumerGroupRequest
-	(*DeleteConsumerGroupResponse)(nil),   // 49: quorumq.v1.DeleteConsumerGroupResponse
-	(*DescribeConsumerGroupRequest)(nil),  // 50: quorumq.v1.DescribeConsumerGroupRequest
-	(*DescribeConsumerGroupResponse)(nil), // 51: quorumq.v1.DescribeConsumerGroupResponse
-	(*GetMetadataRequest)(nil),            // 52: quorumq.v1.GetMetadataRequest
-	(*NodeEndpoint)(nil),                  // 53: quorumq.v1.NodeEndpoint
-	(*PartitionMetadata)(nil),             // 54: quorumq.v1.PartitionMetadata
-	(*TopicMetadata)(nil),                 // 55: quorumq.v1.TopicMetadata
-	(*GetMetadataResponse)(nil),           // 56: quorumq.v1.GetMetadataResponse
-	(*OffsetQuery)(nil),                   // 57: quorumq.v1.OffsetQuery
-	(*ListOffsetsRequest)(nil),            // 58: quorumq.v1.ListOffsetsRequest
-	(*OffsetResult)(nil),                  // 59: quorumq.v1.OffsetResult
-	(*ListOffsetsResponse)(nil),           // 60: quorumq.v1.ListOffsetsResponse
-	(*GetRecordRequest)(nil),              // 61: quorumq.v1.GetRecordRequest
-	(*GetRecordResponse)(nil),             // 62: quorumq.v1.GetRecordResponse
-	(*PartitionOffset)(nil),               // 63: quorumq.v1.PartitionOffset
-	(*DeleteRecordsRequest)(nil),          // 64: quorumq.v1.DeleteRecordsRequest
-	(*DeleteRecordsResponse)(nil),         // 65: quorumq.v1.DeleteRecordsResponse
-	(*ListProducersRequest)(nil),          // 66: quorumq.v1.ListProducersRequest
-	(*ProducerInfo)(nil),                  // 67: quorumq.v1.ProducerInfo
-	(*ListProducersResponse)(nil),         // 68: quorumq.v1.ListProducersResponse
-	(*ListLeasesRequest)(nil),             // 69: quorumq.v1.ListLeasesRequest
-	(*LeaseInfo)(nil),                     // 70: quorumq.v1.LeaseInfo
-	(*ListLeasesResponse)(nil),            // 71: quorumq.v1.ListLeasesResponse
-	(*LeaseToRelease)(nil),                // 72: quorumq.v1.LeaseToRelease
-	(*ReleaseLeasesRequest)(nil),          // 73: quorumq.v1.ReleaseLeasesRequest
-	(*ReleaseLeasesResponse)(nil),         // 74: quorumq.v1.ReleaseLeasesResponse
-	(*ListSessionsRequest)(nil),           // 75: quorumq.v1.ListSessionsRequest
-	(*SessionInfo)(nil),                   // 76: quorumq.v1.SessionInfo
-	(*ListSessionsResponse)(nil),          // 77: quorumq.v1.ListSessionsResponse
-	(*KickSessionRequest)(nil),            // 78: quorumq.v1.KickSessionRequest
-	(*KickSessionResponse)(nil),           // 79: quorumq.v1.KickSessionResponse
-	(*SeekPartition)(nil),                 // 80: quorumq.v1.SeekPartition
-	(*SeekRequest)(nil),                   // 81: quorumq.v1.SeekRequest
-	(*SeekResponse)(nil),                  // 82: quorumq.v1.SeekResponse
-	(*PurgeRequest)(nil),                  // 83: quorumq.v1.PurgeRequest
-	(*PurgeResponse)(nil),                 // 84: quorumq.v1.PurgeResponse
-	(*BrowseRecordsRequest)(nil),          // 85: quorumq.v1.BrowseRecordsRequest
-	(*BrowsedRecord)(nil),                 // 86: quorumq.v1.BrowsedRecord
-	(*BrowseRecordsResponse)(nil),         // 87: quorumq.v1.BrowseRecordsResponse
-	(*RecordToCancel)(nil),                // 88: quorumq.v1.RecordToCancel
-	(*CancelRecordsRequest)(nil),          // 89: quorumq.v1.CancelRecordsRequest
-	(*CancelResult)(nil),                  // 90: quorumq.v1.CancelResult
-	(*CancelRecordsResponse)(nil),         // 91: quorumq.v1.CancelRecordsResponse
-	(*RedriveRequest)(nil),                // 92: quorumq.v1.RedriveRequest
-	(*RedriveSelection)(nil),              // 93: quorumq.v1.RedriveSelection
-	(*RedriveResponse)(nil),               // 94: quorumq.v1.RedriveResponse
-	(*GetClusterRequest)(nil),             // 95: quorumq.v1.GetClusterRequest
-	(*Problem)(nil),                       // 96: quorumq.v1.Problem
-	(*NodeInfo)(nil),                      // 97: quorumq.v1.NodeInfo
-	(*PortExposure)(nil),                  // 98: quorumq.v1.PortExposure
-	(*EncryptionInfo)(nil),                // 99: quorumq.v1.EncryptionInfo
-	(*SetAsideDirectory)(nil),             // 100: quorumq.v1.SetAsideDirectory
-	(*DeleteSetAsideRequest)(nil),         // 101: quorumq.v1.DeleteSetAsideRequest
-	(*DeleteSetAsideResponse)(nil),        // 102: quorumq.v1.DeleteSetAsideResponse
-	(*TransferProgress)(nil),              // 103: quorumq.v1.TransferProgress
-	(*TransferInfo)(nil),                  // 104: quorumq.v1.TransferInfo
-	(*NodeTransfers)(nil),                 // 105: quorumq.v1.NodeTransfers
-	(*SetTransferLimitRequest)(nil),       // 106: quorumq.v1.SetTransferLimitRequest
-	(*SetTransferLimitResponse)(nil),      // 107: quorumq.v1.SetTransferLimitResponse
-	(*OwnRemoteStoreRequest)(nil),         // 108: quorumq.v1.OwnRemoteStoreRequest
-	(*OwnRemoteStoreResponse)(nil),        // 109: quorumq.v1.OwnRemoteStoreResponse
-	(*WorkerInfo)(nil),                    // 110: quorumq.v1.WorkerInfo
-	(*FeatureInfo)(nil),                   // 111: quorumq.v1.FeatureInfo
-	(*ClusterCounts)(nil),                 // 112: quorumq.v1.ClusterCounts
-	(*GetClusterResponse)(nil),            // 113: quorumq.v1.GetClusterResponse
-	(*AddNodeRequest)(nil),                // 114: quorumq.v1.AddNodeRequest
-	(*AddNodeResponse)(nil),               // 115: quorumq.v1.AddNodeResponse
-	(*DrainNodeRequest)(nil),              // 116: quorumq.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),             // 117: quorumq.v1.DrainNodeResponse
-	(*RemoveNodeRequest)(nil),             // 118: quorumq.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),            // 119: quorumq.v1.RemoveNodeResponse
-	(*MoveReplicaRequest)(nil),            // 120: quorumq.v1.MoveReplicaRequest
-	(*MoveReplicaResponse)(nil),           // 121: quorumq.v1.MoveReplicaResponse
-	(*TransferLeaderRequest)(nil),         // 122: quorumq.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil),        // 123: quorumq.v1.TransferLeaderResponse
-	(*RecoverPartitionRequest)(nil),       // 124: quorumq.v1.RecoverPartitionRequest
-	(*RecoverPartitionResponse)(nil),      // 125: quorumq.v1.RecoverPartitionResponse
-	(*Operation)(nil),                     // 126: quorumq.v1.Operation
-	(*GetOperationRequest)(nil),           // 127: quorumq.v1.GetOperationRequest
-	(*GetOperationResponse)(nil),          // 128: quorumq.v1.GetOperationResponse
-	(*CancelOperationRequest)(nil),        // 129: quorumq.v1.CancelOperationRequest
-	(*CancelOperationResponse)(nil),       // 130: quorumq.v1.CancelOperationResponse
-	(*ListOperationsRequest)(nil),         // 131: quorumq.v1.ListOperationsRequest
-	(*ListOperationsResponse)(nil),        // 132: quorumq.v1.ListOperationsResponse
-	(*ScannedRange)(nil),                  // 133: quorumq.v1.ScannedRange
-	(*SummarizeDeadLettersRequest)(nil),   // 134: quorumq.v1.SummarizeDeadLettersRequest
-	(*DeadLetterGroup)(nil),               // 135: quorumq.v1.DeadLetterGroup
-	(*SummarizeDeadLettersResponse)(nil),  // 136: quorumq.v1.SummarizeDeadLettersResponse
-	(*ListedDeadLetter)(nil),              // 137: quorumq.v1.ListedDeadLetter
-	(*TraceRecordRequest)(nil),            // 138: quorumq.v1.TraceRecordRequest
-	(*TraceRecordResponse)(nil),           // 139: quorumq.v1.TraceRecordResponse
-	(*RecordTrace)(nil),                   // 140: quorumq.v1.RecordTrace
-	(*TracedProducer)(nil),                // 141: quorumq.v1.TracedProducer
-	(*RecordOrigin)(nil),                  // 142: quorumq.v1.RecordOrigin
-	(*SubscriptionTrace)(nil),             // 143: quorumq.v1.SubscriptionTrace
-	(*TraceWait)(nil),                     // 144: quorumq.v1.TraceWait
-	(*TracedAttempt)(nil),                 // 145: quorumq.v1.TracedAttempt
-	(*TracedHolder)(nil),                  // 146: quorumq.v1.TracedHolder
-	(*TracedDeadLetter)(nil),              // 147: quorumq.v1.TracedDeadLetter
-	(*DeliveryTrace)(nil),                 // 148: quorumq.v1.DeliveryTrace
-	(*GetStatisticsRequest)(nil),          // 149: quorumq.v1.GetStatisticsRequest
-	(*LatencyHistogram)(nil),              // 150: quorumq.v1.LatencyHistogram
-	(*NodeStatistics)(nil),                // 151: quorumq.v1.NodeStatistics
-	(*ProtocolStatistics)(nil),            // 152: quorumq.v1.ProtocolStatistics
-	(*UnreachableNode)(nil),               // 153: quorumq.v1.UnreachableNode
-	(*TopicStatistics)(nil),               // 154: quorumq.v1.TopicStatistics
-	(*SubscriptionStatistics)(nil),        // 155: quorumq.v1.SubscriptionStatistics
-	(*StatisticsTotals)(nil),              // 156: quorumq.v1.StatisticsTotals
-	(*GetStatisticsResponse)(nil),         // 157: quorumq.v1.GetStatisticsResponse
-	(*GetStatisticsHistoryRequest)(nil),   // 158: quorumq.v1.GetStatisticsHistoryRequest
-	(*GetStatisticsHistoryResponse)(nil),  // 159: quorumq.v1.GetStatisticsHistoryResponse
-	(*StatisticsSeries)(nil),              // 160: quorumq.v1.StatisticsSeries
-	nil,                                   // 161: quorumq.v1.NodeInfo.ProtocolEndpointsEntry
-	nil,                                   // 162: quorumq.v1.NodeStatistics.CountersEntry
-	nil,                                   // 163: quorumq.v1.NodeStatistics.ErrorsEntry
-	nil,                                   // 164: quorumq.v1.ProtocolStatistics.RequestsEntry
-	nil,                                   // 165: quorumq.v1.ProtocolStatistics.ErrorsEntry
-	(*fieldmaskpb.FieldMask)(nil),         // 166: google.protobuf.FieldMask
-	(*Leader)(nil),                        // 167: quorumq.v1.Leader
-	(*Error)(nil),                         // 168: quorumq.v1.Error
-	(ListOrder)(0),                        // 169: quorumq.v1.ListOrder
-	(*QueueConfig)(nil),                   // 170: quorumq.v1.QueueConfig
-	(*StartPosition)(nil),                 // 171: quorumq.v1.StartPosition
-	(*MessageAccount)(nil),                // 172: quorumq.v1.MessageAccount
-	(*PartitionGrowth)(nil),               // 173: quorumq.v1.PartitionGrowth
-	(TimeBy)(0),                           // 174: quorumq.v1.TimeBy
-	(*Record)(nil),                        // 175: quorumq.v1.Record
-	(*DeliveryRange)(nil),                 // 176: quorumq.v1.DeliveryRange
-	(*PartitionPosition)(nil),             // 177: quorumq.v1.PartitionPosition
-	(SettlementOutcome)(0),                // 178: quorumq.v1.SettlementOutcome
-	(Feature)(0),                          // 179: quorumq.v1.Feature
-	(Codec)(0),                            // 180: quorumq.v1.Codec
-	(*Limit)(nil),                         // 181: quorumq.v1.Limit
-	(RemovalCause)(0),                     // 182: quorumq.v1.RemovalCause
-	(*ListConnectionsRequest)(nil),        // 183: quorumq.v1.ListConnectionsRequest
-	(*ListConsumersRequest)(nil),          // 184: quorumq.v1.ListConsumersRequest
-	(*DescribeConnectionRequest)(nil),     // 185: quorumq.v1.DescribeConnectionRequest
-	(*CloseConnectionRequest)(nil),        // 186: quorumq.v1.CloseConnectionRequest
-	(*ListEventsRequest)(nil),             // 187: quorumq.v1.ListEventsRequest
-	(*ListConnectionsResponse)(nil),       // 188: quorumq.v1.ListConnectionsResponse
-	(*ListConsumersResponse)(nil),         // 189: quorumq.v1.ListConsumersResponse
-	(*DescribeConnectionResponse)(nil),    // 190: quorumq.v1.DescribeConnectionResponse
-	(*CloseConnectionResponse)(nil),       // 191: quorumq.v1.CloseConnectionResponse
-	(*ListEventsResponse)(nil),            // 192: quorumq.v1.ListEventsResponse
+	(KeyHash)(0),                          // 1: quorumq.v1.KeyHash
+	(Placement)(0),                        // 2: quorumq.v1.Placement
+	(ReplicaRole)(0),                      // 3: quorumq.v1.ReplicaRole
+	(SubscriptionKind)(0),                 // 4: quorumq.v1.SubscriptionKind
+	(RecordState)(0),                      // 5: quorumq.v1.RecordState
+	(NodeState)(0),                        // 6: quorumq.v1.NodeState
+	(ProblemSeverity)(0),                  // 7: quorumq.v1.ProblemSeverity
+	(TransferKind)(0),                     // 8: quorumq.v1.TransferKind
+	(OperationKind)(0),                    // 9: quorumq.v1.OperationKind
+	(OperationState)(0),                   // 10: quorumq.v1.OperationState
+	(RecordPresence)(0),                   // 11: quorumq.v1.RecordPresence
+	(OriginKind)(0),                       // 12: quorumq.v1.OriginKind
+	(TraceState)(0),                       // 13: quorumq.v1.TraceState
+	(WaitReason)(0),                       // 14: quorumq.v1.WaitReason
+	(*TopicConfig)(nil),                   // 15: quorumq.v1.TopicConfig
+	(*TopicInfo)(nil),                     // 16: quorumq.v1.TopicInfo
+	(*CreateTopicRequest)(nil),            // 17: quorumq.v1.CreateTopicRequest
+	(*CreateTopicResponse)(nil),           // 18: quorumq.v1.CreateTopicResponse
+	(*AlterTopicRequest)(nil),             // 19: quorumq.v1.AlterTopicRequest
+	(*AlterTopicResponse)(nil),            // 20: quorumq.v1.AlterTopicResponse
+	(*DeleteTopicRequest)(nil),            // 21: quorumq.v1.DeleteTopicRequest
+	(*DeleteTopicResponse)(nil),           // 22: quorumq.v1.DeleteTopicResponse
+	(*DescribeTopicRequest)(nil),          // 23: quorumq.v1.DescribeTopicRequest
+	(*ReplicaInfo)(nil),                   // 24: quorumq.v1.ReplicaInfo
+	(*PartitionDescription)(nil),          // 25: quorumq.v1.PartitionDescription
+	(*PartitionTransaction)(nil),          // 26: quorumq.v1.PartitionTransaction
+	(*DescribeTopicResponse)(nil),         // 27: quorumq.v1.DescribeTopicResponse
+	(*ListTopicsRequest)(nil),             // 28: quorumq.v1.ListTopicsRequest
+	(*ListTopicsResponse)(nil),            // 29: quorumq.v1.ListTopicsResponse
+	(*SubscriptionConfig)(nil),            // 30: quorumq.v1.SubscriptionConfig
+	(*SubscriptionInfo)(nil),              // 31: quorumq.v1.SubscriptionInfo
+	(*CreateSubscriptionRequest)(nil),     // 32: quorumq.v1.CreateSubscriptionRequest
+	(*CreateSubscriptionResponse)(nil),    // 33: quorumq.v1.CreateSubscriptionResponse
+	(*AlterSubscriptionRequest)(nil),      // 34: quorumq.v1.AlterSubscriptionRequest
+	(*AlterSubscriptionResponse)(nil),     // 35: quorumq.v1.AlterSubscriptionResponse
+	(*DeleteSubscriptionRequest)(nil),     // 36: quorumq.v1.DeleteSubscriptionRequest
+	(*DeleteSubscriptionResponse)(nil),    // 37: quorumq.v1.DeleteSubscriptionResponse
+	(*DescribeSubscriptionRequest)(nil),   // 38: quorumq.v1.DescribeSubscriptionRequest
+	(*SubscriptionPartition)(nil),         // 39: quorumq.v1.SubscriptionPartition
+	(*DescribeSubscriptionResponse)(nil),  // 40: quorumq.v1.DescribeSubscriptionResponse
+	(*ListSubscriptionsRequest)(nil),      // 41: quorumq.v1.ListSubscriptionsRequest
+	(*ListSubscriptionsResponse)(nil),     // 42: quorumq.v1.ListSubscriptionsResponse
+	(*ConsumerGroupInfo)(nil),             // 43: quorumq.v1.ConsumerGroupInfo
+	(*ConsumerGroupMember)(nil),           // 44: quorumq.v1.ConsumerGroupMember
+	(*ConsumerGroupAssignment)(nil),       // 45: quorumq.v1.ConsumerGroupAssignment
+	(*ConsumerGroupTopic)(nil),            // 46: quorumq.v1.ConsumerGroupTopic
+	(*ListConsumerGroupsRequest)(nil),     // 47: quorumq.v1.ListConsumerGroupsRequest
+	(*ListConsumerGroupsResponse)(nil),    // 48: quorumq.v1.ListConsumerGroupsResponse
+	(*DeleteConsumerGroupRequest)(nil),    // 49: quorumq.v1.DeleteConsumerGroupRequest
+	(*DeleteConsumerGroupResponse)(nil),   // 50: quorumq.v1.DeleteConsumerGroupResponse
+	(*DescribeConsumerGroupRequest)(nil),  // 51: quorumq.v1.DescribeConsumerGroupRequest
+	(*DescribeConsumerGroupResponse)(nil), // 52: quorumq.v1.DescribeConsumerGroupResponse
+	(*GetMetadataRequest)(nil),            // 53: quorumq.v1.GetMetadataRequest
+	(*NodeEndpoint)(nil),                  // 54: quorumq.v1.NodeEndpoint
+	(*PartitionMetadata)(nil),             // 55: quorumq.v1.PartitionMetadata
+	(*TopicMetadata)(nil),                 // 56: quorumq.v1.TopicMetadata
+	(*GetMetadataResponse)(nil),           // 57: quorumq.v1.GetMetadataResponse
+	(*OffsetQuery)(nil),                   // 58: quorumq.v1.OffsetQuery
+	(*ListOffsetsRequest)(nil),            // 59: quorumq.v1.ListOffsetsRequest
+	(*OffsetResult)(nil),                  // 60: quorumq.v1.OffsetResult
+	(*ListOffsetsResponse)(nil),           // 61: quorumq.v1.ListOffsetsResponse
+	(*GetRecordRequest)(nil),              // 62: quorumq.v1.GetRecordRequest
+	(*GetRecordResponse)(nil),             // 63: quorumq.v1.GetRecordResponse
+	(*PartitionOffset)(nil),               // 64: quorumq.v1.PartitionOffset
+	(*DeleteRecordsRequest)(nil),          // 65: quorumq.v1.DeleteRecordsRequest
+	(*DeleteRecordsResponse)(nil),         // 66: quorumq.v1.DeleteRecordsResponse
+	(*ListProducersRequest)(nil),          // 67: quorumq.v1.ListProducersRequest
+	(*ProducerInfo)(nil),                  // 68: quorumq.v1.ProducerInfo
+	(*ListProducersResponse)(nil),         // 69: quorumq.v1.ListProducersResponse
+	(*ListLeasesRequest)(nil),             // 70: quorumq.v1.ListLeasesRequest
+	(*LeaseInfo)(nil),                     // 71: quorumq.v1.LeaseInfo
+	(*ListLeasesResponse)(nil),            // 72: quorumq.v1.ListLeasesResponse
+	(*LeaseToRelease)(nil),                // 73: quorumq.v1.LeaseToRelease
+	(*ReleaseLeasesRequest)(nil),          // 74: quorumq.v1.ReleaseLeasesRequest
+	(*ReleaseLeasesResponse)(nil),         // 75: quorumq.v1.ReleaseLeasesResponse
+	(*ListSessionsRequest)(nil),           // 76: quorumq.v1.ListSessionsRequest
+	(*SessionInfo)(nil),                   // 77: quorumq.v1.SessionInfo
+	(*ListSessionsResponse)(nil),          // 78: quorumq.v1.ListSessionsResponse
+	(*KickSessionRequest)(nil),            // 79: quorumq.v1.KickSessionRequest
+	(*KickSessionResponse)(nil),           // 80: quorumq.v1.KickSessionResponse
+	(*SeekPartition)(nil),                 // 81: quorumq.v1.SeekPartition
+	(*SeekRequest)(nil),                   // 82: quorumq.v1.SeekRequest
+	(*SeekResponse)(nil),                  // 83: quorumq.v1.SeekResponse
+	(*PurgeRequest)(nil),                  // 84: quorumq.v1.PurgeRequest
+	(*PurgeResponse)(nil),                 // 85: quorumq.v1.PurgeResponse
+	(*BrowseRecordsRequest)(nil),          // 86: quorumq.v1.BrowseRecordsRequest
+	(*BrowsedRecord)(nil),                 // 87: quorumq.v1.BrowsedRecord
+	(*BrowseRecordsResponse)(nil),         // 88: quorumq.v1.BrowseRecordsResponse
+	(*RecordToCancel)(nil),                // 89: quorumq.v1.RecordToCancel
+	(*CancelRecordsRequest)(nil),          // 90: quorumq.v1.CancelRecordsRequest
+	(*CancelResult)(nil),                  // 91: quorumq.v1.CancelResult
+	(*CancelRecordsResponse)(nil),         // 92: quorumq.v1.CancelRecordsResponse
+	(*RedriveRequest)(nil),                // 93: quorumq.v1.RedriveRequest
+	(*RedriveSelection)(nil),              // 94: quorumq.v1.RedriveSelection
+	(*RedriveResponse)(nil),               // 95: quorumq.v1.RedriveResponse
+	(*GetClusterRequest)(nil),             // 96: quorumq.v1.GetClusterRequest
+	(*Problem)(nil),                       // 97: quorumq.v1.Problem
+	(*NodeInfo)(nil),                      // 98: quorumq.v1.NodeInfo
+	(*PortExposure)(nil),                  // 99: quorumq.v1.PortExposure
+	(*EncryptionInfo)(nil),                // 100: quorumq.v1.EncryptionInfo
+	(*SetAsideDirectory)(nil),             // 101: quorumq.v1.SetAsideDirectory
+	(*DeleteSetAsideRequest)(nil),         // 102: quorumq.v1.DeleteSetAsideRequest
+	(*DeleteSetAsideResponse)(nil),        // 103: quorumq.v1.DeleteSetAsideResponse
+	(*TransferProgress)(nil),              // 104: quorumq.v1.TransferProgress
+	(*TransferInfo)(nil),                  // 105: quorumq.v1.TransferInfo
+	(*NodeTransfers)(nil),                 // 106: quorumq.v1.NodeTransfers
+	(*SetTransferLimitRequest)(nil),       // 107: quorumq.v1.SetTransferLimitRequest
+	(*SetTransferLimitResponse)(nil),      // 108: quorumq.v1.SetTransferLimitResponse
+	(*OwnRemoteStoreRequest)(nil),         // 109: quorumq.v1.OwnRemoteStoreRequest
+	(*OwnRemoteStoreResponse)(nil),        // 110: quorumq.v1.OwnRemoteStoreResponse
+	(*WorkerInfo)(nil),                    // 111: quorumq.v1.WorkerInfo
+	(*FeatureInfo)(nil),                   // 112: quorumq.v1.FeatureInfo
+	(*ClusterCounts)(nil),                 // 113: quorumq.v1.ClusterCounts
+	(*GetClusterResponse)(nil),            // 114: quorumq.v1.GetClusterResponse
+	(*AddNodeRequest)(nil),                // 115: quorumq.v1.AddNodeRequest
+	(*AddNodeResponse)(nil),               // 116: quorumq.v1.AddNodeResponse
+	(*DrainNodeRequest)(nil),              // 117: quorumq.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),             // 118: quorumq.v1.DrainNodeResponse
+	(*RemoveNodeRequest)(nil),             // 119: quorumq.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),            // 120: quorumq.v1.RemoveNodeResponse
+	(*MoveReplicaRequest)(nil),            // 121: quorumq.v1.MoveReplicaRequest
+	(*MoveReplicaResponse)(nil),           // 122: quorumq.v1.MoveReplicaResponse
+	(*TransferLeaderRequest)(nil),         // 123: quorumq.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil),        // 124: quorumq.v1.TransferLeaderResponse
+	(*RecoverPartitionRequest)(nil),       // 125: quorumq.v1.RecoverPartitionRequest
+	(*RecoverPartitionResponse)(nil),      // 126: quorumq.v1.RecoverPartitionResponse
+	(*Operation)(nil),                     // 127: quorumq.v1.Operation
+	(*GetOperationRequest)(nil),           // 128: quorumq.v1.GetOperationRequest
+	(*GetOperationResponse)(nil),          // 129: quorumq.v1.GetOperationResponse
+	(*CancelOperationRequest)(nil),        // 130: quorumq.v1.CancelOperationRequest
+	(*CancelOperationResponse)(nil),       // 131: quorumq.v1.CancelOperationResponse
+	(*ListOperationsRequest)(nil),         // 132: quorumq.v1.ListOperationsRequest
+	(*ListOperationsResponse)(nil),        // 133: quorumq.v1.ListOperationsResponse
+	(*ScannedRange)(nil),                  // 134: quorumq.v1.ScannedRange
+	(*SummarizeDeadLettersRequest)(nil),   // 135: quorumq.v1.SummarizeDeadLettersRequest
+	(*DeadLetterGroup)(nil),               // 136: quorumq.v1.DeadLetterGroup
+	(*SummarizeDeadLettersResponse)(nil),  // 137: quorumq.v1.SummarizeDeadLettersResponse
+	(*ListedDeadLetter)(nil),              // 138: quorumq.v1.ListedDeadLetter
+	(*TraceRecordRequest)(nil),            // 139: quorumq.v1.TraceRecordRequest
+	(*TraceRecordResponse)(nil),           // 140: quorumq.v1.TraceRecordResponse
+	(*RecordTrace)(nil),                   // 141: quorumq.v1.RecordTrace
+	(*TracedProducer)(nil),                // 142: quorumq.v1.TracedProducer
+	(*RecordOrigin)(nil),                  // 143: quorumq.v1.RecordOrigin
+	(*SubscriptionTrace)(nil),             // 144: quorumq.v1.SubscriptionTrace
+	(*TraceWait)(nil),                     // 145: quorumq.v1.TraceWait
+	(*TracedAttempt)(nil),                 // 146: quorumq.v1.TracedAttempt
+	(*TracedHolder)(nil),                  // 147: quorumq.v1.TracedHolder
+	(*TracedDeadLetter)(nil),              // 148: quorumq.v1.TracedDeadLetter
+	(*DeliveryTrace)(nil),                 // 149: quorumq.v1.DeliveryTrace
+	(*GetStatisticsRequest)(nil),          // 150: quorumq.v1.GetStatisticsRequest
+	(*LatencyHistogram)(nil),              // 151: quorumq.v1.LatencyHistogram
+	(*NodeStatistics)(nil),                // 152: quorumq.v1.NodeStatistics
+	(*ProtocolStatistics)(nil),            // 153: quorumq.v1.ProtocolStatistics
+	(*UnreachableNode)(nil),               // 154: quorumq.v1.UnreachableNode
+	(*TopicStatistics)(nil),               // 155: quorumq.v1.TopicStatistics
+	(*SubscriptionStatistics)(nil),        // 156: quorumq.v1.SubscriptionStatistics
+	(*StatisticsTotals)(nil),              // 157: quorumq.v1.StatisticsTotals
+	(*GetStatisticsResponse)(nil),         // 158: quorumq.v1.GetStatisticsResponse
+	(*GetStatisticsHistoryRequest)(nil),   // 159: quorumq.v1.GetStatisticsHistoryRequest
+	(*GetStatisticsHistoryResponse)(nil),  // 160: quorumq.v1.GetStatisticsHistoryResponse
+	(*StatisticsSeries)(nil),              // 161: quorumq.v1.StatisticsSeries
+	nil,                                   // 162: quorumq.v1.NodeInfo.ProtocolEndpointsEntry
+	nil,                                   // 163: quorumq.v1.NodeStatistics.CountersEntry
+	nil,                                   // 164: quorumq.v1.NodeStatistics.ErrorsEntry
+	nil,                                   // 165: quorumq.v1.ProtocolStatistics.RequestsEntry
+	nil,                                   // 166: quorumq.v1.ProtocolStatistics.ErrorsEntry
+	(*fieldmaskpb.FieldMask)(nil),         // 167: google.protobuf.FieldMask
+	(*Leader)(nil),                        // 168: quorumq.v1.Leader
+	(*Error)(nil),                         // 169: quorumq.v1.Error
+	(ListOrder)(0),                        // 170: quorumq.v1.ListOrder
+	(*QueueConfig)(nil),                   // 171: quorumq.v1.QueueConfig
+	(*StartPosition)(nil),                 // 172: quorumq.v1.StartPosition
+	(*MessageAccount)(nil),                // 173: quorumq.v1.MessageAccount
+	(*PartitionGrowth)(nil),               // 174: quorumq.v1.PartitionGrowth
+	(TimeBy)(0),                           // 175: quorumq.v1.TimeBy
+	(*Record)(nil),                        // 176: quorumq.v1.Record
+	(*DeliveryRange)(nil),                 // 177: quorumq.v1.DeliveryRange
+	(*PartitionPosition)(nil),             // 178: quorumq.v1.PartitionPosition
+	(SettlementOutcome)(0),                // 179: quorumq.v1.SettlementOutcome
+	(Feature)(0),                          // 180: quorumq.v1.Feature
+	(Codec)(0),                            // 181: quorumq.v1.Codec
+	(*Limit)(nil),                         // 182: quorumq.v1.Limit
+	(RemovalCause)(0),                     // 183: quorumq.v1.RemovalCause
+	(*ListConnectionsRequest)(nil),        // 184: quorumq.v1.ListConnectionsRequest
+	(*ListConsumersRequest)(nil),          // 185: quorumq.v1.ListConsumersRequest
+	(*DescribeConnectionRequest)(nil),     // 186: quorumq.v1.DescribeConnectionRequest
+	(*CloseConnectionRequest)(nil),        // 187: quorumq.v1.CloseConnectionRequest
+	(*ListEventsRequest)(nil),             // 188: quorumq.v1.ListEventsRequest
+	(*ListConnectionsResponse)(nil),       // 189: quorumq.v1.ListConnectionsResponse
+	(*ListConsumersResponse)(nil),         // 190: quorumq.v1.ListConsumersResponse
+	(*DescribeConnectionResponse)(nil),    // 191: quorumq.v1.DescribeConnectionResponse
+	(*CloseConnectionResponse)(nil),       // 192: quorumq.v1.CloseConnectionResponse
+	(*ListEventsResponse)(nil),            // 193: quorumq.v1.ListEventsResponse
 }
 var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	0,   // 0: quorumq.v1.TopicConfig.dedup_overflow:type_name -> quorumq.v1.DedupOverflow
-	1,   // 1: quorumq.v1.TopicConfig.placement:type_name -> quorumq.v1.Placement
-	14,  // 2: quorumq.v1.TopicInfo.config:type_name -> quorumq.v1.TopicConfig
-	14,  // 3: quorumq.v1.CreateTopicRequest.config:type_name -> quorumq.v1.TopicConfig
-	15,  // 4: quorumq.v1.CreateTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
-	14,  // 5: quorumq.v1.AlterTopicRequest.config:type_name -> quorumq.v1.TopicConfig
-	166, // 6: quorumq.v1.AlterTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
-	15,  // 7: quorumq.v1.AlterTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
-	2,   // 8: quorumq.v1.ReplicaInfo.role:type_name -> quorumq.v1.ReplicaRole
-	167, // 9: quorumq.v1.PartitionDescription.leader:type_name -> quorumq.v1.Leader
-	23,  // 10: quorumq.v1.PartitionDescription.replicas:type_name -> quorumq.v1.ReplicaInfo
-	168, // 11: quorumq.v1.PartitionDescription.error:type_name -> quorumq.v1.Error
-	25,  // 12: quorumq.v1.PartitionDescription.open_transactions:type_name -> quorumq.v1.PartitionTransaction
-	15,  // 13: quorumq.v1.DescribeTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
-	24,  // 14: quorumq.v1.DescribeTopicResponse.partitions:type_name -> quorumq.v1.PartitionDescription
-	1,   // 15: quorumq.v1.ListTopicsRequest.placement:type_name -> quorumq.v1.Placement
-	169, // 16: quorumq.v1.ListTopicsRequest.order:type_name -> quorumq.v1.ListOrder
-	15,  // 17: quorumq.v1.ListTopicsResponse.topics:type_name -> quorumq.v1.TopicInfo
-	3,   // 18: quorumq.v1.SubscriptionConfig.kind:type_name -> quorumq.v1.SubscriptionKind
-	170, // 19: quorumq.v1.SubscriptionConfig.declared:type_name -> quorumq.v1.QueueConfig
-	170, // 20: quorumq.v1.SubscriptionConfig.policy:type_name -> quorumq.v1.QueueConfig
-	29,  // 21: quorumq.v1.SubscriptionInfo.config:type_name -> quorumq.v1.SubscriptionConfig
-	29,  // 22: quorumq.v1.CreateSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
-	171, // 23: quorumq.v1.CreateSubscriptionRequest.start:type_name -> quorumq.v1.StartPosition
-	30,  // 24: quorumq.v1.CreateSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
-	29,  // 25: quorumq.v1.AlterSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
-	166, // 26: quorumq.v1.AlterSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
-	30,  // 27: quorumq.v1.AlterSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
-	168, // 28: quorumq.v1.SubscriptionPartition.error:type_name -> quorumq.v1.Error
-	25,  // 29: quorumq.v1.SubscriptionPartition.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
-	172, // 30: quorumq.v1.SubscriptionPartition.account:type_name -> quorumq.v1.MessageAccount
-	30,  // 31: quorumq.v1.DescribeSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
-	38,  // 32: quorumq.v1.DescribeSubscriptionResponse.partitions:type_name -> quorumq.v1.SubscriptionPartition
-	172, // 33: quorumq.v1.DescribeSubscriptionResponse.account:type_name -> quorumq.v1.MessageAccount
-	169, // 34: quorumq.v1.ListSubscriptionsRequest.order:type_name -> quorumq.v1.ListOrder
-	30,  // 35: quorumq.v1.ListSubscriptionsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionInfo
-	44,  // 36: quorumq.v1.ConsumerGroupMember.assignment:type_name -> quorumq.v1.ConsumerGroupAssignment
-	38,  // 37: quorumq.v1.ConsumerGroupTopic.partitions:type_name -> quorumq.v1.SubscriptionPartition
-	168, // 38: quorumq.v1.ConsumerGroupTopic.error:type_name -> quorumq.v1.Error
-	42,  // 39: quorumq.v1.ListConsumerGroupsResponse.groups:type_name -> quorumq.v1.ConsumerGroupInfo
-	42,  // 40: quorumq.v1.DescribeConsumerGroupResponse.group:type_name -> quorumq.v1.ConsumerGroupInfo
-	43,  // 41: quorumq.v1.DescribeConsumerGroupResponse.members:type_name -> quorumq.v1.ConsumerGroupMember
-	45,  // 42: quorumq.v1.DescribeConsumerGroupResponse.topics:type_name -> quorumq.v1.ConsumerGroupTopic
-	167, // 43: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
-	54,  // 44: quorumq.v1.TopicMetadata.partitions:type_name -> quorumq.v1.PartitionMetadata
-	168, // 45: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
-	173, // 46: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
-	53,  // 47: quorumq.v1.GetMetadataResponse.nodes:type_name -> quorumq.v1.NodeEndpoint
-	55,  // 48: quorumq.v1.GetMetadataResponse.topics:type_name -> quorumq.v1.TopicMetadata
-	167, // 49: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
-	171, // 50: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
-	57,  // 51: quorumq.v1.ListOffsetsRequest.queries:type_name -> quorumq.v1.OffsetQuery
-	174, // 52: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
-	168, // 53: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
-	59,  // 54: quorumq.v1.ListOffsetsResponse.results:type_name -> quorumq.v1.OffsetResult
-	175, // 55: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
-	63,  // 56: quorumq.v1.DeleteRecordsRequest.before:type_name -> quorumq.v1.PartitionOffset
-	63,  // 57: quorumq.v1.DeleteRecordsResponse.earliest:type_name -> quorumq.v1.PartitionOffset
-	67,  // 58: quorumq.v1.ListProducersResponse.producers:type_name -> quorumq.v1.ProducerInfo
-	176, // 59: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
-	70,  // 60: quorumq.v1.ListLeasesResponse.leases:type_name -> quorumq.v1.LeaseInfo
-	72,  // 61: quorumq.v1.ReleaseLeasesRequest.leases:type_name -> quorumq.v1.LeaseToRelease
-	76,  // 62: quorumq.v1.ListSessionsResponse.sessions:type_name -> quorumq.v1.SessionInfo
-	171, // 63: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
-	171, // 64: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
-	80,  // 65: quorumq.v1.SeekRequest.partitions:type_name -> quorumq.v1.SeekPartition
-	177, // 66: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
-	4,   // 67: quorumq.v1.BrowseRecordsRequest.states:type_name -> quorumq.v1.RecordState
-	171, // 68: quorumq.v1.BrowseRecordsRequest.start:type_name -> quorumq.v1.StartPosition
-	4,   // 69: quorumq.v1.BrowsedRecord.state:type_name -> quorumq.v1.RecordState
-	175, // 70: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
-	86,  // 71: quorumq.v1.BrowseRecordsResponse.records:type_name -> quorumq.v1.BrowsedRecord
-	88,  // 72: quorumq.v1.CancelRecordsRequest.records:type_name -> quorumq.v1.RecordToCancel
-	178, // 73: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
-	90,  // 74: quorumq.v1.CancelRecordsResponse.results:type_name -> quorumq.v1.CancelResult
-	93,  // 75: quorumq.v1.RedriveRequest.selection:type_name -> quorumq.v1.RedriveSelection
-	63,  // 76: quorumq.v1.RedriveSelection.records:type_name -> quorumq.v1.PartitionOffset
-	126, // 77: quorumq.v1.RedriveResponse.operation:type_name -> quorumq.v1.Operation
-	6,   // 78: quorumq.v1.Problem.severity:type_name -> quorumq.v1.ProblemSeverity
-	5,   // 79: quorumq.v1.NodeInfo.state:type_name -> quorumq.v1.NodeState
-	161, // 80: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
-	110, // 81: quorumq.v1.NodeInfo.workers:type_name -> quorumq.v1.WorkerInfo
-	100, // 82: quorumq.v1.NodeInfo.set_aside:type_name -> quorumq.v1.SetAsideDirectory
-	99,  // 83: quorumq.v1.NodeInfo.encryption:type_name -> quorumq.v1.EncryptionInfo
-	105, // 84: quorumq.v1.NodeInfo.transfers:type_name -> quorumq.v1.NodeTransfers
-	98,  // 85: quorumq.v1.NodeInfo.exposure:type_name -> quorumq.v1.PortExposure
-	100, // 86: quorumq.v1.DeleteSetAsideResponse.deleted:type_name -> quorumq.v1.SetAsideDirectory
-	7,   // 87: quorumq.v1.TransferInfo.kind:type_name -> quorumq.v1.TransferKind
-	103, // 88: quorumq.v1.TransferInfo.progress:type_name -> quorumq.v1.TransferProgress
-	103, // 89: quorumq.v1.NodeTransfers.catch_ups:type_name -> quorumq.v1.TransferProgress
-	103, // 90: quorumq.v1.NodeTransfers.uploads:type_name -> quorumq.v1.TransferProgress
-	104, // 91: quorumq.v1.NodeTransfers.running:type_name -> quorumq.v1.TransferInfo
-	103, // 92: quorumq.v1.NodeTransfers.pending_moves:type_name -> quorumq.v1.TransferProgress
-	103, // 93: quorumq.v1.NodeTransfers.awaiting_space:type_name -> quorumq.v1.TransferProgress
-	5,   // 94: quorumq.v1.WorkerInfo.state:type_name -> quorumq.v1.NodeState
-	179, // 95: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
-	167, // 96: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
-	97,  // 97: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
-	112, // 98: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
-	111, // 99: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
-	180, // 100: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
-	181, // 101: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
-	103, // 102: quorumq.v1.GetClusterResponse.catch_ups:type_name -> quorumq.v1.TransferProgress
-	96,  // 103: quorumq.v1.GetClusterResponse.problems:type_name -> quorumq.v1.Problem
-	126, // 104: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
-	126, // 105: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
-	126, // 106: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
-	126, // 107: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
-	167, // 108: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
-	167, // 109: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
-	8,   // 110: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
-	9,   // 111: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
-	168, // 112: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
-	126, // 113: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
-	126, // 114: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
-	126, // 115: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
-	168, // 116: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
-	63,  // 117: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
-	135, // 118: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
-	133, // 119: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	137, // 120: quorumq.v1.SummarizeDeadLettersResponse.letters:type_name -> quorumq.v1.ListedDeadLetter
-	140, // 121: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
-	140, // 122: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
-	133, // 123: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	10,  // 124: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
-	175, // 125: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
-	141, // 126: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
-	142, // 127: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
-	143, // 128: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
-	144, // 129: quorumq.v1.RecordTrace.waits:type_name -> quorumq.v1.TraceWait
-	11,  // 130: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
-	3,   // 131: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
-	148, // 132: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
-	13,  // 133: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
-	63,  // 134: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
-	12,  // 135: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
-	144, // 136: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
-	182, // 137: quorumq.v1.DeliveryTrace.removal_cause:type_name -> quorumq.v1.RemovalCause
-	146, // 138: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
-	145, // 139: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
-	147, // 140: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
-	162, // 141: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
-	163, // 142: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
-	150, // 143: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
-	150, // 144: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
-	150, // 145: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
-	152, // 146: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
-	164, // 147: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
-	165, // 148: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
-	25,  // 149: quorumq.v1.TopicStatistics.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
-	3,   // 150: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
-	151, // 151: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
-	153, // 152: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
-	154, // 153: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
-	155, // 154: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
-	156, // 155: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
-	96,  // 156: quorumq.v1.GetStatisticsResponse.problems:type_name -> quorumq.v1.Problem
-	160, // 157: quorumq.v1.GetStatisticsHistoryResponse.series:type_name -> quorumq.v1.StatisticsSeries
-	16,  // 158: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
-	18,  // 159: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
-	20,  // 160: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
-	22,  // 161: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
-	27,  // 162: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
-	31,  // 163: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
-	33,  // 164: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
-	35,  // 165: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
-	37,  // 166: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
-	40,  // 167: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
-	46,  // 168: quorumq.v1.AdminService.ListConsumerGroups:input_type -> quorumq.v1.ListConsumerGroupsRequest
-	50,  // 169: quorumq.v1.AdminService.DescribeConsumerGroup:input_type -> quorumq.v1.DescribeConsumerGroupRequest
-	48,  // 170: quorumq.v1.AdminService.DeleteConsumerGroup:input_type -> quorumq.v1.DeleteConsumerGroupRequest
-	52,  // 171: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
-	58,  // 172: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
-	61,  // 173: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
-	64,  // 174: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
-	66,  // 175: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
-	69,  // 176: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
-	73,  // 177: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
-	75,  // 178: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
-	78,  // 179: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
-	81,  // 180: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
-	83,  // 181: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
-	85,  // 182: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
-	89,  // 183: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
-	92,  // 184: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
-	134, // 185: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
-	138, // 186: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
-	149, // 187: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
-	158, // 188: quorumq.v1.AdminService.GetStatisticsHistory:input_type -> quorumq.v1.GetStatisticsHistoryRequest
-	183, // 189: quorumq.v1.AdminService.ListConnections:input_type -> quorumq.v1.ListConnectionsRequest
-	184, // 190: quorumq.v1.AdminService.ListConsumers:input_type -> quorumq.v1.ListConsumersRequest
-	185, // 191: quorumq.v1.AdminService.DescribeConnection:input_type -> quorumq.v1.DescribeConnectionRequest
-	186, // 192: quorumq.v1.AdminService.CloseConnection:input_type -> quorumq.v1.CloseConnectionRequest
-	95,  // 193: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
-	114, // 194: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
-	116, // 195: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
-	118, // 196: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
-	120, // 197: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
-	122, // 198: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
-	124, // 199: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
-	101, // 200: quorumq.v1.AdminService.DeleteSetAside:input_type -> quorumq.v1.DeleteSetAsideRequest
-	106, // 201: quorumq.v1.AdminService.SetTransferLimit:input_type -> quorumq.v1.SetTransferLimitRequest
-	108, // 202: quorumq.v1.AdminService.OwnRemoteStore:input_type -> quorumq.v1.OwnRemoteStoreRequest
-	127, // 203: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
-	129, // 204: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
-	131, // 205: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
-	187, // 206: quorumq.v1.AdminService.ListEvents:input_type -> quorumq.v1.ListEventsRequest
-	17,  // 207: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
-	19,  // 208: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
-	21,  // 209: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
-	26,  // 210: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
-	28,  // 211: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
-	32,  // 212: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
-	34,  // 213: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
-	36,  // 214: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
-	39,  // 215: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
-	41,  // 216: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
-	47,  // 217: quorumq.v1.AdminService.ListConsumerGroups:output_type -> quorumq.v1.ListConsumerGroupsResponse
-	51,  // 218: quorumq.v1.AdminService.DescribeConsumerGroup:output_type -> quorumq.v1.DescribeConsumerGroupResponse
-	49,  // 219: quorumq.v1.AdminService.DeleteConsumerGroup:output_type -> quorumq.v1.DeleteConsumerGroupResponse
-	56,  // 220: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
-	60,  // 221: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
-	62,  // 222: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
-	65,  // 223: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
-	68,  // 224: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
-	71,  // 225: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
-	74,  // 226: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
-	77,  // 227: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
-	79,  // 228: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
-	82,  // 229: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
-	84,  // 230: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
-	87,  // 231: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
-	91,  // 232: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
-	94,  // 233: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
-	136, // 234: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
-	139, // 235: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
-	157, // 236: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
-	159, // 237: quorumq.v1.AdminService.GetStatisticsHistory:output_type -> quorumq.v1.GetStatisticsHistoryResponse
-	188, // 238: quorumq.v1.AdminService.ListConnections:output_type -> quorumq.v1.ListConnectionsResponse
-	189, // 239: quorumq.v1.AdminService.ListConsumers:output_type -> quorumq.v1.ListConsumersResponse
-	190, // 240: quorumq.v1.AdminService.DescribeConnection:output_type -> quorumq.v1.DescribeConnectionResponse
-	191, // 241: quorumq.v1.AdminService.CloseConnection:output_type -> quorumq.v1.CloseConnectionResponse
-	113, // 242: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
-	115, // 243: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
-	117, // 244: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
-	119, // 245: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
-	121, // 246: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
-	123, // 247: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
-	125, // 248: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
-	102, // 249: quorumq.v1.AdminService.DeleteSetAside:output_type -> quorumq.v1.DeleteSetAsideResponse
-	107, // 250: quorumq.v1.AdminService.SetTransferLimit:output_type -> quorumq.v1.SetTransferLimitResponse
-	109, // 251: quorumq.v1.AdminService.OwnRemoteStore:output_type -> quorumq.v1.OwnRemoteStoreResponse
-	128, // 252: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
-	130, // 253: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
-	132, // 254: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
-	192, // 255: quorumq.v1.AdminService.ListEvents:output_type -> quorumq.v1.ListEventsResponse
-	207, // [207:256] is the sub-list for method output_type
-	158, // [158:207] is the sub-list for method input_type
-	158, // [158:158] is the sub-list for extension type_name
-	158, // [158:158] is the sub-list for extension extendee
-	0,   // [0:158] is the sub-list for field type_name
+	2,   // 1: quorumq.v1.TopicConfig.placement:type_name -> quorumq.v1.Placement
+	1,   // 2: quorumq.v1.TopicConfig.key_hash:type_name -> quorumq.v1.KeyHash
+	15,  // 3: quorumq.v1.TopicInfo.config:type_name -> quorumq.v1.TopicConfig
+	15,  // 4: quorumq.v1.CreateTopicRequest.config:type_name -> quorumq.v1.TopicConfig
+	16,  // 5: quorumq.v1.CreateTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
+	15,  // 6: quorumq.v1.AlterTopicRequest.config:type_name -> quorumq.v1.TopicConfig
+	167, // 7: quorumq.v1.AlterTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
+	16,  // 8: quorumq.v1.AlterTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
+	3,   // 9: quorumq.v1.ReplicaInfo.role:type_name -> quorumq.v1.ReplicaRole
+	168, // 10: quorumq.v1.PartitionDescription.leader:type_name -> quorumq.v1.Leader
+	24,  // 11: quorumq.v1.PartitionDescription.replicas:type_name -> quorumq.v1.ReplicaInfo
+	169, // 12: quorumq.v1.PartitionDescription.error:type_name -> quorumq.v1.Error
+	26,  // 13: quorumq.v1.PartitionDescription.open_transactions:type_name -> quorumq.v1.PartitionTransaction
+	16,  // 14: quorumq.v1.DescribeTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
+	25,  // 15: quorumq.v1.DescribeTopicResponse.partitions:type_name -> quorumq.v1.PartitionDescription
+	2,   // 16: quorumq.v1.ListTopicsRequest.placement:type_name -> quorumq.v1.Placement
+	170, // 17: quorumq.v1.ListTopicsRequest.order:type_name -> quorumq.v1.ListOrder
+	16,  // 18: quorumq.v1.ListTopicsResponse.topics:type_name -> quorumq.v1.TopicInfo
+	4,   // 19: quorumq.v1.SubscriptionConfig.kind:type_name -> quorumq.v1.SubscriptionKind
+	171, // 20: quorumq.v1.SubscriptionConfig.declared:type_name -> quorumq.v1.QueueConfig
+	171, // 21: quorumq.v1.SubscriptionConfig.policy:type_name -> quorumq.v1.QueueConfig
+	30,  // 22: quorumq.v1.SubscriptionInfo.config:type_name -> quorumq.v1.SubscriptionConfig
+	30,  // 23: quorumq.v1.CreateSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
+	172, // 24: quorumq.v1.CreateSubscriptionRequest.start:type_name -> quorumq.v1.StartPosition
+	31,  // 25: quorumq.v1.CreateSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
+	30,  // 26: quorumq.v1.AlterSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
+	167, // 27: quorumq.v1.AlterSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
+	31,  // 28: quorumq.v1.AlterSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
+	169, // 29: quorumq.v1.SubscriptionPartition.error:type_name -> quorumq.v1.Error
+	26,  // 30: quorumq.v1.SubscriptionPartition.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
+	173, // 31: quorumq.v1.SubscriptionPartition.account:type_name -> quorumq.v1.MessageAccount
+	31,  // 32: quorumq.v1.DescribeSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
+	39,  // 33: quorumq.v1.DescribeSubscriptionResponse.partitions:type_name -> quorumq.v1.SubscriptionPartition
+	173, // 34: quorumq.v1.DescribeSubscriptionResponse.account:type_name -> quorumq.v1.MessageAccount
+	170, // 35: quorumq.v1.ListSubscriptionsRequest.order:type_name -> quorumq.v1.ListOrder
+	31,  // 36: quorumq.v1.ListSubscriptionsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionInfo
+	45,  // 37: quorumq.v1.ConsumerGroupMember.assignment:type_name -> quorumq.v1.ConsumerGroupAssignment
+	39,  // 38: quorumq.v1.ConsumerGroupTopic.partitions:type_name -> quorumq.v1.SubscriptionPartition
+	169, // 39: quorumq.v1.ConsumerGroupTopic.error:type_name -> quorumq.v1.Error
+	43,  // 40: quorumq.v1.ListConsumerGroupsResponse.groups:type_name -> quorumq.v1.ConsumerGroupInfo
+	43,  // 41: quorumq.v1.DescribeConsumerGroupResponse.group:type_name -> quorumq.v1.ConsumerGroupInfo
+	44,  // 42: quorumq.v1.DescribeConsumerGroupResponse.members:type_name -> quorumq.v1.ConsumerGroupMember
+	46,  // 43: quorumq.v1.DescribeConsumerGroupResponse.topics:type_name -> quorumq.v1.ConsumerGroupTopic
+	1,   // 44: quorumq.v1.GetMetadataRequest.source_key_hash:type_name -> quorumq.v1.KeyHash
+	168, // 45: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
+	55,  // 46: quorumq.v1.TopicMetadata.partitions:type_name -> quorumq.v1.PartitionMetadata
+	169, // 47: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
+	174, // 48: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
+	1,   // 49: quorumq.v1.TopicMetadata.key_hash:type_name -> quorumq.v1.KeyHash
+	54,  // 50: quorumq.v1.GetMetadataResponse.nodes:type_name -> quorumq.v1.NodeEndpoint
+	56,  // 51: quorumq.v1.GetMetadataResponse.topics:type_name -> quorumq.v1.TopicMetadata
+	168, // 52: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
+	172, // 53: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
+	58,  // 54: quorumq.v1.ListOffsetsRequest.queries:type_name -> quorumq.v1.OffsetQuery
+	175, // 55: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
+	169, // 56: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
+	60,  // 57: quorumq.v1.ListOffsetsResponse.results:type_name -> quorumq.v1.OffsetResult
+	176, // 58: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
+	64,  // 59: quorumq.v1.DeleteRecordsRequest.before:type_name -> quorumq.v1.PartitionOffset
+	64,  // 60: quorumq.v1.DeleteRecordsResponse.earliest:type_name -> quorumq.v1.PartitionOffset
+	68,  // 61: quorumq.v1.ListProducersResponse.producers:type_name -> quorumq.v1.ProducerInfo
+	177, // 62: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
+	71,  // 63: quorumq.v1.ListLeasesResponse.leases:type_name -> quorumq.v1.LeaseInfo
+	73,  // 64: quorumq.v1.ReleaseLeasesRequest.leases:type_name -> quorumq.v1.LeaseToRelease
+	77,  // 65: quorumq.v1.ListSessionsResponse.sessions:type_name -> quorumq.v1.SessionInfo
+	172, // 66: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
+	172, // 67: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
+	81,  // 68: quorumq.v1.SeekRequest.partitions:type_name -> quorumq.v1.SeekPartition
+	178, // 69: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
+	5,   // 70: quorumq.v1.BrowseRecordsRequest.states:type_name -> quorumq.v1.RecordState
+	172, // 71: quorumq.v1.BrowseRecordsRequest.start:type_name -> quorumq.v1.StartPosition
+	5,   // 72: quorumq.v1.BrowsedRecord.state:type_name -> quorumq.v1.RecordState
+	176, // 73: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
+	87,  // 74: quorumq.v1.BrowseRecordsResponse.records:type_name -> quorumq.v1.BrowsedRecord
+	89,  // 75: quorumq.v1.CancelRecordsRequest.records:type_name -> quorumq.v1.RecordToCancel
+	179, // 76: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
+	91,  // 77: quorumq.v1.CancelRecordsResponse.results:type_name -> quorumq.v1.CancelResult
+	94,  // 78: quorumq.v1.RedriveRequest.selection:type_name -> quorumq.v1.RedriveSelection
+	64,  // 79: quorumq.v1.RedriveSelection.records:type_name -> quorumq.v1.PartitionOffset
+	127, // 80: quorumq.v1.RedriveResponse.operation:type_name -> quorumq.v1.Operation
+	7,   // 81: quorumq.v1.Problem.severity:type_name -> quorumq.v1.ProblemSeverity
+	6,   // 82: quorumq.v1.NodeInfo.state:type_name -> quorumq.v1.NodeState
+	162, // 83: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
+	111, // 84: quorumq.v1.NodeInfo.workers:type_name -> quorumq.v1.WorkerInfo
+	101, // 85: quorumq.v1.NodeInfo.set_aside:type_name -> quorumq.v1.SetAsideDirectory
+	100, // 86: quorumq.v1.NodeInfo.encryption:type_name -> quorumq.v1.EncryptionInfo
+	106, // 87: quorumq.v1.NodeInfo.transfers:type_name -> quorumq.v1.NodeTransfers
+	99,  // 88: quorumq.v1.NodeInfo.exposure:type_name -> quorumq.v1.PortExposure
+	101, // 89: quorumq.v1.DeleteSetAsideResponse.deleted:type_name -> quorumq.v1.SetAsideDirectory
+	8,   // 90: quorumq.v1.TransferInfo.kind:type_name -> quorumq.v1.TransferKind
+	104, // 91: quorumq.v1.TransferInfo.progress:type_name -> quorumq.v1.TransferProgress
+	104, // 92: quorumq.v1.NodeTransfers.catch_ups:type_name -> quorumq.v1.TransferProgress
+	104, // 93: quorumq.v1.NodeTransfers.uploads:type_name -> quorumq.v1.TransferProgress
+	105, // 94: quorumq.v1.NodeTransfers.running:type_name -> quorumq.v1.TransferInfo
+	104, // 95: quorumq.v1.NodeTransfers.pending_moves:type_name -> quorumq.v1.TransferProgress
+	104, // 96: quorumq.v1.NodeTransfers.awaiting_space:type_name -> quorumq.v1.TransferProgress
+	6,   // 97: quorumq.v1.WorkerInfo.state:type_name -> quorumq.v1.NodeState
+	180, // 98: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
+	168, // 99: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
+	98,  // 100: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
+	113, // 101: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
+	112, // 102: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
+	181, // 103: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
+	182, // 104: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
+	104, // 105: quorumq.v1.GetClusterResponse.catch_ups:type_name -> quorumq.v1.TransferProgress
+	97,  // 106: quorumq.v1.GetClusterResponse.problems:type_name -> quorumq.v1.Problem
+	127, // 107: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
+	127, // 108: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
+	127, // 109: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
+	127, // 110: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
+	168, // 111: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
+	168, // 112: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
+	9,   // 113: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
+	10,  // 114: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
+	169, // 115: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
+	127, // 116: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
+	127, // 117: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
+	127, // 118: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
+	169, // 119: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
+	64,  // 120: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
+	136, // 121: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
+	134, // 122: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	138, // 123: quorumq.v1.SummarizeDeadLettersResponse.letters:type_name -> quorumq.v1.ListedDeadLetter
+	141, // 124: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
+	141, // 125: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
+	134, // 126: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	11,  // 127: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
+	176, // 128: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
+	142, // 129: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
+	143, // 130: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
+	144, // 131: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
+	145, // 132: quorumq.v1.RecordTrace.waits:type_name -> quorumq.v1.TraceWait
+	12,  // 133: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
+	4,   // 134: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
+	149, // 135: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
+	14,  // 136: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
+	64,  // 137: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
+	13,  // 138: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
+	145, // 139: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
+	183, // 140: quorumq.v1.DeliveryTrace.removal_cause:type_name -> quorumq.v1.RemovalCause
+	147, // 141: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
+	146, // 142: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
+	148, // 143: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
+	163, // 144: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
+	164, // 145: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
+	151, // 146: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
+	151, // 147: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
+	151, // 148: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
+	153, // 149: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
+	165, // 150: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
+	166, // 151: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
+	26,  // 152: quorumq.v1.TopicStatistics.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
+	4,   // 153: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
+	152, // 154: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
+	154, // 155: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
+	155, // 156: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
+	156, // 157: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
+	157, // 158: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
+	97,  // 159: quorumq.v1.GetStatisticsResponse.problems:type_name -> quorumq.v1.Problem
+	161, // 160: quorumq.v1.GetStatisticsHistoryResponse.series:type_name -> quorumq.v1.StatisticsSeries
+	17,  // 161: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
+	19,  // 162: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
+	21,  // 163: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
+	23,  // 164: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
+	28,  // 165: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
+	32,  // 166: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
+	34,  // 167: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
+	36,  // 168: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
+	38,  // 169: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
+	41,  // 170: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
+	47,  // 171: quorumq.v1.AdminService.ListConsumerGroups:input_type -> quorumq.v1.ListConsumerGroupsRequest
+	51,  // 172: quorumq.v1.AdminService.DescribeConsumerGroup:input_type -> quorumq.v1.DescribeConsumerGroupRequest
+	49,  // 173: quorumq.v1.AdminService.DeleteConsumerGroup:input_type -> quorumq.v1.DeleteConsumerGroupRequest
+	53,  // 174: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
+	59,  // 175: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
+	62,  // 176: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
+	65,  // 177: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
+	67,  // 178: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
+	70,  // 179: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
+	74,  // 180: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
+	76,  // 181: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
+	79,  // 182: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
+	82,  // 183: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
+	84,  // 184: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
+	86,  // 185: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
+	90,  // 186: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
+	93,  // 187: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
+	135, // 188: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
+	139, // 189: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
+	150, // 190: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
+	159, // 191: quorumq.v1.AdminService.GetStatisticsHistory:input_type -> quorumq.v1.GetStatisticsHistoryRequest
+	184, // 192: quorumq.v1.AdminService.ListConnections:input_type -> quorumq.v1.ListConnectionsRequest
+	185, // 193: quorumq.v1.AdminService.ListConsumers:input_type -> quorumq.v1.ListConsumersRequest
+	186, // 194: quorumq.v1.AdminService.DescribeConnection:input_type -> quorumq.v1.DescribeConnectionRequest
+	187, // 195: quorumq.v1.AdminService.CloseConnection:input_type -> quorumq.v1.CloseConnectionRequest
+	96,  // 196: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
+	115, // 197: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
+	117, // 198: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
+	119, // 199: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
+	121, // 200: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
+	123, // 201: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
+	125, // 202: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
+	102, // 203: quorumq.v1.AdminService.DeleteSetAside:input_type -> quorumq.v1.DeleteSetAsideRequest
+	107, // 204: quorumq.v1.AdminService.SetTransferLimit:input_type -> quorumq.v1.SetTransferLimitRequest
+	109, // 205: quorumq.v1.AdminService.OwnRemoteStore:input_type -> quorumq.v1.OwnRemoteStoreRequest
+	128, // 206: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
+	130, // 207: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
+	132, // 208: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
+	188, // 209: quorumq.v1.AdminService.ListEvents:input_type -> quorumq.v1.ListEventsRequest
+	18,  // 210: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
+	20,  // 211: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
+	22,  // 212: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
+	27,  // 213: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
+	29,  // 214: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
+	33,  // 215: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
+	35,  // 216: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
+	37,  // 217: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
+	40,  // 218: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
+	42,  // 219: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
+	48,  // 220: quorumq.v1.AdminService.ListConsumerGroups:output_type -> quorumq.v1.ListConsumerGroupsResponse
+	52,  // 221: quorumq.v1.AdminService.DescribeConsumerGroup:output_type -> quorumq.v1.DescribeConsumerGroupResponse
+	50,  // 222: quorumq.v1.AdminService.DeleteConsumerGroup:output_type -> quorumq.v1.DeleteConsumerGroupResponse
+	57,  // 223: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
+	61,  // 224: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
+	63,  // 225: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
+	66,  // 226: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
+	69,  // 227: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
+	72,  // 228: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
+	75,  // 229: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
+	78,  // 230: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
+	80,  // 231: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
+	83,  // 232: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
+	85,  // 233: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
+	88,  // 234: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
+	92,  // 235: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
+	95,  // 236: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
+	137, // 237: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
+	140, // 238: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
+	158, // 239: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
+	160, // 240: quorumq.v1.AdminService.GetStatisticsHistory:output_type -> quorumq.v1.GetStatisticsHistoryResponse
+	189, // 241: quorumq.v1.AdminService.ListConnections:output_type -> quorumq.v1.ListConnectionsResponse
+	190, // 242: quorumq.v1.AdminService.ListConsumers:output_type -> quorumq.v1.ListConsumersResponse
+	191, // 243: quorumq.v1.AdminService.DescribeConnection:output_type -> quorumq.v1.DescribeConnectionResponse
+	192, // 244: quorumq.v1.AdminService.CloseConnection:output_type -> quorumq.v1.CloseConnectionResponse
+	114, // 245: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
+	116, // 246: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
+	118, // 247: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
+	120, // 248: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
+	122, // 249: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
+	124, // 250: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
+	126, // 251: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
+	103, // 252: quorumq.v1.AdminService.DeleteSetAside:output_type -> quorumq.v1.DeleteSetAsideResponse
+	108, // 253: quorumq.v1.AdminService.SetTransferLimit:output_type -> quorumq.v1.SetTransferLimitResponse
+	110, // 254: quorumq.v1.AdminService.OwnRemoteStore:output_type -> quorumq.v1.OwnRemoteStoreResponse
+	129, // 255: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
+	131, // 256: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
+	133, // 257: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
+	193, // 258: quorumq.v1.AdminService.ListEvents:output_type -> quorumq.v1.ListEventsResponse
+	210, // [210:259] is the sub-list for method output_type
+	161, // [161:210] is the sub-list for method input_type
+	161, // [161:161] is the sub-list for extension type_name
+	161, // [161:161] is the sub-list for extension extendee
+	0,   // [0:161] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_admin_proto_init() }
@@ -14385,7 +14486,7 @@ func file_quorumq_v1_admin_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorumq_v1_admin_proto_rawDesc), len(file_quorumq_v1_admin_proto_rawDesc)),
-			NumEnums:      14,
+			NumEnums:      15,
 			NumMessages:   152,
 			NumExtensions: 0,
 			NumServices:   1,

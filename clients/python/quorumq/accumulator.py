@@ -18,7 +18,7 @@ from quorumq.connection import Connection, TopicRoute
 from quorumq.delivery import Delivery
 from quorumq.errors import FeatureNotEnabled, PartitionNotFound, RecordTooLarge
 from quorumq.opening import OpenedProducer
-from quorumq.partitioner import partition_of
+from quorumq.partitioner import KAFKA_PARTITIONERS, kafka_partition_of, partition_of
 from quorumq.records import RecordOptions
 from quorumq.wire import record_size
 
@@ -42,15 +42,17 @@ class Accumulator:
         batch_bytes_max: int,
         buffer_bytes_max: int,
         compress: bool,
+        kafka_key_hash: bool,
         on_resolved: Callable[[Batch], None],
     ) -> None:
         self.queues: list[PartitionQueue] = []
-        self.slot_map = route.slot_map
         self.sticky: Batch | None = None  # takes the records without key
         self.room = buffer_bytes_max  # bytes left in the buffer
         self.batches: dict[Batch, None] = {}  # not resolved, in order of opening
         self._connection = connection
         self._route = route
+        self._kafka_key_hash = kafka_key_hash
+        self._adopt_routing()
         self._delivery = delivery
         self._opened = opened
         self._bytes_max = batch_bytes_max
@@ -69,7 +71,7 @@ class Accumulator:
         be in flight or in doubt."""
         queues = [*self.queues, *self._by_id.values()]
         batches = [batch for queue in queues for batch in queue.take_all(compress=self._compress)]
-        self.slot_map = self._route.slot_map
+        self._adopt_routing()
         self._add_queues()
         # Queues expire their batches from the front. A stable sort keeps the order of each key.
         for batch in sorted(batches, key=lambda batch: batch.created_at):
@@ -81,6 +83,23 @@ class Accumulator:
                 piece.queue.sealed.append(piece)
                 self._delivery.offer(piece.queue)
 
+    def _adopt_routing(self) -> None:
+        route = self._route
+        self.slot_map = route.slot_map
+        self._partition_count = route.partition_count
+        self._partitioner = KAFKA_PARTITIONERS.get(route.key_hash)
+        self._key_partitioner = self._partitioner
+        if self._kafka_key_hash and not route.key_hash:
+            self._key_partitioner = kafka_partition_of
+        self.uses_slot_map = self._key_partitioner is None
+
+    def partition_of(self, hashed: bytes, *, is_key: bool = True) -> int:
+        """Returns the partition of a key or a dedup id."""
+        partitioner = self._key_partitioner if is_key else self._partitioner
+        if partitioner is None:
+            return partition_of(hashed, self.slot_map)
+        return partitioner(hashed, self._partition_count)
+
     async def look_for(self, partition: int) -> None:
         """Fetches the metadata if the partition is unknown. The queues of new partitions take
         records at once, and Delivery holds them back until it has switched to the new slot map."""
@@ -88,10 +107,9 @@ class Accumulator:
             await self._connection.refresh(self._route)
             self._add_queues()
 
-    def _queue_by_hash(self, has_id: bool, hashed: bytes) -> PartitionQueue:
-        if has_id:
-            return self.queue_by_id(None, hashed, "")
-        return self.queues[partition_of(hashed, self.slot_map)]
+    def _queue_by_hash(self, has_id: bool, hashed: bytes, is_key: bool) -> PartitionQueue:
+        partition = self.partition_of(hashed, is_key=is_key)
+        return self.queue_by_id(partition, None, "") if has_id else self.queues[partition]
 
     def _add_queues(self) -> None:
         for partition in range(len(self.queues), self._route.partition_count):
@@ -124,7 +142,8 @@ class Accumulator:
         """Records with dedup ids travel without the producer's identity: their ids are enough, and
         some of a batch may be repeats while others are not."""
         if partition is None:
-            partition = partition_of(dedup_id.encode() if key is None else key, self.slot_map)
+            hashed = dedup_id.encode() if key is None else key
+            partition = self.partition_of(hashed, is_key=key is not None)
         self.queue(partition)
         queue = self._by_id.get(partition)
         if queue is None:

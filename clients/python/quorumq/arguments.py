@@ -87,13 +87,15 @@ def milliseconds(name: str, duration: Duration | None) -> int | None:
 
 
 def config_message(kind: Callable[..., T], settings: Mapping[str, Any]) -> T:
-    """Builds a protobuf message from keyword arguments, converting durations and a placement."""
+    """Builds a protobuf message from keyword arguments, converting durations and short names."""
     fields = {
         name: milliseconds(name, value) if name.endswith(("_ms", "_ms_max")) else value
         for name, value in settings.items()
     }
     if isinstance(placement := fields.get("placement"), str):
         fields["placement"] = placement_number(placement)
+    if isinstance(key_hash := fields.get("key_hash"), str):
+        fields["key_hash"] = "KEY_HASH_" + key_hash.upper().removeprefix("KEY_HASH_")
     for name, value in fields.items():
         try:
             kind(**{name: value})

@@ -160,7 +160,7 @@ class Batch:
         return self._seal_pieces(compress=compress)
 
     def reroute(
-        self, queue_of: Callable[[bytes], PartitionQueue], *, compress: bool
+        self, queue_of: Callable[[bytes, bool], PartitionQueue], *, compress: bool
     ) -> list[Batch]:
         """Like `cut`, but with one piece for each queue that the records' keys or dedup ids now
         select. Records with neither, or with an explicit partition, stay in this batch's queue."""
@@ -168,7 +168,7 @@ class Batch:
         for index, record in enumerate(self._records()):
             has_key, queue = record.HasField("key"), self.queue
             if (has_key or record.dedup_id) and index not in self.pinned:
-                queue = queue_of(record.key if has_key else record.dedup_id.encode())
+                queue = queue_of(record.key if has_key else record.dedup_id.encode(), has_key)
             if queue not in pieces:
                 pieces[queue] = Batch(queue, self.created_at)
             self._move_next(wire.framed_record(record.SerializeToString()), pieces[queue])

@@ -134,7 +134,8 @@ class Client:
             compression: None or "zstd".
             delivery_timeout_ms: How long to retry a record before it fails with DeliveryTimeout.
             open_timeout_ms: How long `start` retries each of its requests.
-            kafka_key_hash: Whether to choose the partition of a key as Kafka's Java client does.
+            kafka_key_hash: Whether to choose the partition of a key as Kafka's Java client does,
+                if the topic does not set `key_hash`.
 
         Raises:
             ValueError: An option is out of range, or a named producer is not idempotent.

@@ -212,6 +212,7 @@ class TopicRoute:
             self.partition_epoch = topic.partition_epoch
             self.partition_count = topic.partition_count
             self.growths = list(topic.growths)
+            self.key_hash = topic.key_hash
             self.leaders += [None] * (topic.partition_count - len(self.leaders))
             self.slot_map = full_slot_map(
                 topic.slot_map, hash_slots=topic.hash_slots, partitions=topic.partition_count

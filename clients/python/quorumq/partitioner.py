@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import struct
 import zlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+
+from quorumq.v1.admin_pb2 import KEY_HASH_CRC32, KEY_HASH_MURMUR2
 
 _MURMUR_SEED, _MURMUR_FACTOR, _MASK = 0x9747B28C, 0x5BD1E995, 0xFFFFFFFF
 
@@ -25,6 +27,18 @@ def kafka_partition_of(key: bytes, partitions: int) -> int:
         value = (value ^ int.from_bytes(key[whole:], "little")) * _MURMUR_FACTOR & _MASK
     value = (value ^ value >> 13) * _MURMUR_FACTOR & _MASK
     return ((value ^ value >> 15) & 0x7FFFFFFF) % partitions
+
+
+def librdkafka_partition_of(key: bytes, partitions: int) -> int:
+    """Returns the partition that librdkafka chooses for a key by default."""
+    return zlib.crc32(key) % partitions
+
+
+# The values of a topic's `key_hash` that do not use its slot map.
+KAFKA_PARTITIONERS: dict[int, Callable[[bytes, int], int]] = {
+    KEY_HASH_MURMUR2: kafka_partition_of,
+    KEY_HASH_CRC32: librdkafka_partition_of,
+}
 
 
 def full_slot_map(slot_map: Sequence[int], *, hash_slots: int, partitions: int) -> list[int]:

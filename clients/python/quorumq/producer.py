@@ -27,7 +27,6 @@ from quorumq.connection import Connection, TopicRoute
 from quorumq.delivery import Delivery
 from quorumq.errors import ACCESS_ERRORS, BufferFull, Closed, ProducerFailed, QuorumqError
 from quorumq.opening import OpenedPartition, OpenedProducer, Renewal, open_identity
-from quorumq.partitioner import kafka_partition_of, partition_of
 from quorumq.records import (
     Headers,
     RecordMetadata,
@@ -47,6 +46,9 @@ UNREAD_MAX = 1000  # failed batches kept for flush to report
 EXIT_FLUSH_TIMEOUT_S = 10.0
 
 _log = logging.getLogger("quorumq")
+
+# Records with other types of keys leave the fast path of `send`.
+_PLAIN_KEYS = (type(None), bytes)
 
 
 class Producer:
@@ -123,8 +125,6 @@ class Producer:
         self._connection = connection
         self._idempotent = idempotent
         self._has_kafka_hash = kafka_key_hash
-        # Records with other types of keys leave the fast path of `send`.
-        self._plain_keys = (type(None),) if kafka_key_hash else (type(None), bytes)
         self._linger_s = seconds("linger_ms", linger_ms)
         self._batch_bytes_max = batch_bytes_max
         self._in_flight_max = in_flight_max
@@ -189,6 +189,7 @@ class Producer:
             batch_bytes_max=self._batch_bytes_max,
             buffer_bytes_max=self._buffer_bytes_max,
             compress=self._compress,
+            kafka_key_hash=self._has_kafka_hash,
             on_resolved=self._batch_resolved,
         )
 
@@ -321,7 +322,7 @@ class Producer:
         if to is None or to.room <= 0:
             raise self._no_room()
         is_full = headers or options or timestamp_ms is not None or dedup_id is not None
-        if is_full or type(value) is not bytes or type(key) not in self._plain_keys:
+        if is_full or type(value) is not bytes or type(key) not in _PLAIN_KEYS:
             return self._send_full(
                 to, value, key, headers, partition, timestamp_ms, dedup_id, options
             )
@@ -341,10 +342,10 @@ class Producer:
             head, middle = keyed_heads(len(key), len(value))
             size = len(head) + len(key) + len(middle) + len(value)
             key_hash = crc32(key)
-            if partition is None:
+            if partition is None and to.uses_slot_map:
                 queue = to.queues[to.slot_map[key_hash % len(to.slot_map)]]
             else:
-                queue = to.queue(partition)
+                queue = to.queue(to.partition_of(key) if partition is None else partition)
             batch = queue.open or to.begin(queue)
             if size > to.record_size_max or batch.size + size > to.batch_bytes_max:
                 batch = to.next_batch(batch, size)
@@ -504,15 +505,13 @@ class Producer:
             raise
         if options is not None:
             to.check_options(options)
-        if self._has_kafka_hash and partition is None and key is not None:
-            partition = kafka_partition_of(key, len(to.queues))
         is_sticky = False
         if dedup_id is not None:
             queue = to.queue_by_id(partition, key, dedup_id)
         elif partition is not None:
             queue = to.queue(partition)
         elif key is not None:
-            queue = to.queues[partition_of(key, to.slot_map)]
+            queue = to.queues[to.partition_of(key)]
         else:
             is_sticky = True
             sticky = to.sticky

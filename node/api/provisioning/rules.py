@@ -29,8 +29,9 @@ M = TypeVar("M", bound=Message)
 
 PREVIEWED_CALLS_MAX = 10_000
 CHECKED_CALLS_MAX = 200  # in one request
-# The cluster chooses these, or they can only rise, so they stay as they are unless they are given.
-KEPT_STORAGE = ("partitions", "replication_factor", "placement", "feature_level")
+# The cluster chooses these, or they can only rise, or a change moves keys. They therefore stay as
+# they are unless they are given.
+KEPT_STORAGE = ("partitions", "replication_factor", "placement", "feature_level", "key_hash")
 _FIXED_IN_SUBSCRIPTION = ("kind", "ordered_by_key", "message_groups")
 _FIXED_IN_QUEUE = ("auto_delete", "priority_max", "high_priority_from")
 

@@ -20,6 +20,9 @@ from node.api.access.rules import (
 from node.api.admin.service import AdminService
 from node.api.auth.permissions import Action, Permission
 from node.api.context import RequestContext
+from node.base.key_hash_text import unknown_hash_text
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
 from node.base.work.pace import pause_if_due
 from node.store.metadata.policies.matching import policies_of
 from node.store.metadata.policies.precedence import OPERATOR, POLICY, TOPIC_LIMITS
@@ -29,6 +32,7 @@ from node.store.metadata.survey import surveyed_topics
 from node.store.metadata.topics.kafka_configs import kafka_configs_of
 from node.store.metadata.topics.model import Topic
 from node.v1 import definitions_pb2 as own
+from quorumq.v1.admin_pb2 import KEY_HASH_UNKNOWN, KeyHash
 
 __all__ = ["DefinitionsApi", "LocalStorage", "kafka_configs_of"]
 
@@ -55,10 +59,21 @@ class DefinitionsApi:
         self.define_topic = change(
             "CreateTopic", definitions.define_topic, CREATE_TOPIC, _assignment_rule
         )
+        self._stored_keys = service.metadata.stored_keys
         self.configure_topic = change("AlterTopic", definitions.configure_topic, _CONFIGURE_TOPIC)
         self.reassign_replicas = change(
             "ReassignReplicas", service.placement.reassign_replicas, ALTER_CLUSTER
         )
+
+    async def choose_key_hash(
+        self, source: KeyHash, context: RequestContext, topic: str
+    ) -> KeyHash:
+        """Returns the hash that is set or fits the stored keys, and checks no right. `source` is
+        the hash of the topic from which records are copied. Raises RequestRefused."""
+        key_hash = await self._stored_keys.choose_hash(topic, source, Deadline.of(context))
+        if key_hash == KEY_HASH_UNKNOWN:
+            raise RequestRefused("BAD_REQUEST", unknown_hash_text(topic))
+        return key_hash
 
     def policy_retention(self, topic: Topic) -> dict[str, int]:
         """Returns the retention settings that policies put in place of the topic's own."""

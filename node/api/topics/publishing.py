@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -27,6 +27,7 @@ from node.log.produce.publisher import BatchingPublisher
 from node.log.produce.service import ProduceService
 from node.log.produce.unary import UnaryProduce
 from node.v1 import wire_pb2 as wire
+from quorumq.v1.admin_pb2 import KeyHash
 from quorumq.v1.records_pb2 import Record
 
 __all__ = ["REQUEST_BYTES", "PublishApi", "Published"]
@@ -58,15 +59,25 @@ class PublishApi:
         return PublishWindow(self._service.node.flow, client.net_published)
 
     async def publish_batch(
-        self, received: ReceivedProduce, context: RequestContext
+        self,
+        received: ReceivedProduce,
+        context: RequestContext,
+        *,
+        choose_hash: Callable[[str], Awaitable[KeyHash]] | None = None,
     ) -> wire.ProduceResponse:
-        """Stores one batch, and returns when it is durable on a majority of the replicas."""
+        """Stores one batch, and returns when it is durable on a majority of the replicas.
+
+        `choose_hash` gets the topic's name once the caller is authorized. Its result applies to
+        the keys if the topic sets no hash.
+        """
         with AS_REFUSALS, await self._admission.admit("Produce", context) as ticket:
             if self._admission.is_enabled:
                 self._quotas.check(context.principal, Traffic.PRODUCE)
                 self._quotas.charge(context.principal, Traffic.PRODUCE, _size(received))
             if (checks := self._admit(ticket, received)) is not None:
                 await checks
+            if choose_hash is not None:
+                received = received._replace(key_hash=await choose_hash(received.request.topic))
             response = await self._unary.produce(received, context)
             context.client.stored(response)
             return response

@@ -9,7 +9,6 @@ Functions that return Steps are generators, so that the caller can pause between
 
 from __future__ import annotations
 
-import zlib
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -71,8 +70,7 @@ def batch_of(records: Sequence[bytes]) -> bytes:
 def split_by_partition(
     batch: bytes | memoryview,
     *,
-    hash_slots: int,
-    partition_of_slot: Callable[[int], int],
+    partition_of: Callable[[bytes], int],
     keyless_partition: int,
     uncompressed_bytes_max: int,
 ) -> Steps[list[PartitionShare]]:
@@ -106,9 +104,9 @@ def split_by_partition(
             ) from error
         dedup_ids = fields.dedup_id  # If the field occurs repeatedly, the last one counts.
         if fields.HasField("key"):
-            partition = partition_of_slot(zlib.crc32(fields.key) % hash_slots)
+            partition = partition_of(fields.key)
         elif dedup_ids:
-            partition = partition_of_slot(zlib.crc32(dedup_ids[-1].encode()) % hash_slots)
+            partition = partition_of(dedup_ids[-1].encode())
         else:
             partition = keyless_partition
         indexes_by_partition.setdefault(partition, []).append(request_index)

@@ -17,6 +17,7 @@ from node.base.records.ingest import Ingested
 from node.base.records.wire_fields import field_head, fields_of
 from node.v1 import forward_pb2 as forward
 from node.v1 import wire_pb2 as wire
+from quorumq.v1.admin_pb2 import KEY_HASH_UNSPECIFIED, KeyHash
 
 _SLICED_BYTES_MIN = 32 << 10
 # These limit a large request apart from its batch. A valid one has fewer than ten fields, and a
@@ -35,6 +36,7 @@ class ReceivedProduce(NamedTuple):
     batch: bytes | memoryview | None
     leader_term: int = 0
     ingested: Ingested | None = None  # set if an adapter on this node has validated the batch
+    key_hash: KeyHash = KEY_HASH_UNSPECIFIED  # splits the batch if the topic sets no hash
 
 
 class LargeProduce(NamedTuple):

@@ -128,7 +128,9 @@ def command(
             else:
                 printer = Printer(VALUE if value_only else settings.output)
                 try:
-                    await _print(consumer, printer, acks=ack == "auto", count=count, idle=idle)
+                    await _print(
+                        client, consumer, printer, acks=ack == "auto", count=count, idle=idle
+                    )
                 finally:
                     printer.end()
 
@@ -221,7 +223,13 @@ class IdleWatch:
 
 
 async def _print(
-    consumer: Consumer, printer: Printer, *, acks: bool, count: int | None, idle: IdleWatch
+    client: Client,
+    consumer: Consumer,
+    printer: Printer,
+    *,
+    acks: bool,
+    count: int | None,
+    idle: IdleWatch,
 ) -> None:
     timeout_ms = None if idle.idle_s is None else int(idle.idle_s * 1000)
     left = count
@@ -237,6 +245,7 @@ async def _print(
                 break
             continue
         idle.record_came()
+        await printer.learn_key_hash(client, records)
         try:
             printer.print(records)
         except OSError:  # The output has gone, as after `| head`.

@@ -20,6 +20,7 @@ from node.cli.completion import complete_topic
 from node.cli.framework import failures, option, session
 from node.cli.framework.numbers import FiniteRange, Milliseconds, lifetime_option
 from node.cli.framework.output import shown_bytes
+from node.cli.messages.key_partitions import KeyPartitions
 from node.cli.messages.lines import encoding_option, lines
 from node.cli.messages.produce_input import (
     JsonLineSender,
@@ -259,17 +260,20 @@ async def _produce(
         failure.message += "; no line was sent"
         raise failure from error
     async with producer:
-        return await produce_lines(producer, file, settings), time.monotonic() - began
+        keys = KeyPartitions(client, topic)
+        return await produce_lines(producer, file, settings, keys), time.monotonic() - began
 
 
-async def produce_lines(producer: Producer, file: str, settings: ProduceSettings) -> Sent:
+async def produce_lines(
+    producer: Producer, file: str, settings: ProduceSettings, keys: KeyPartitions
+) -> Sent:
     """Sends all lines, and waits until they are stored. Raises CommandFailed."""
     sent = Sent()
     given = lines(file, settings.input_format, settings.encoding)
     try:
         async with TaskGroup("produce") as tasks:
             tasks.start(sent.fail(), name="failures")  # It also interrupts a wait for input.
-            await _send(producer, given, settings, sent)
+            await _send(producer, given, settings, keys, sent)
             await producer.flush()
             tasks.cancel()
     except (QuorumqError, failures.CommandFailed) as error:
@@ -287,13 +291,17 @@ async def produce_lines(producer: Producer, file: str, settings: ProduceSettings
 
 
 async def _send(
-    producer: Producer, given: AsyncIterator[bytes], settings: ProduceSettings, sent: Sent
+    producer: Producer,
+    given: AsyncIterator[bytes],
+    settings: ProduceSettings,
+    keys: KeyPartitions,
+    sent: Sent,
 ) -> None:
     loop = asyncio.get_running_loop()
     began = loop.time()
     shown_at = 0.0
     is_jsonl = settings.input_format == "jsonl"
-    send = (JsonLineSender if is_jsonl else TextLineSender)(producer, settings).send
+    send = (JsonLineSender if is_jsonl else TextLineSender)(producer, settings, keys).send
     read_ahead = ReadAhead()
     async for line in given:
         if is_jsonl and not line.strip():

@@ -11,10 +11,13 @@ from typing import Any, NamedTuple, TypeVar
 
 import click
 
+from node.base.key_hash_text import KEY_HASHES
 from node.cli.framework import failures
+from node.cli.messages.key_partitions import KeyPartitions
 from quorumq import Header, Producer, RecordFuture, RecordOptions
 from quorumq.records import UntypedBytes, encoded_header
 from quorumq.v1 import records_pb2
+from quorumq.v1.admin_pb2 import KEY_HASH_UNSPECIFIED, KeyHash
 
 _ESCAPE = re.compile(rb"\\(x[0-9A-Fa-f]{2}|u[0-9A-Fa-f]{4}|[0-3][0-7]{2}|[0tnrfv\\])")
 _RESERVED_HEADER_PREFIX = "quorumq-"
@@ -95,9 +98,10 @@ def parse_separator(text: str) -> bytes:
 class TextLineSender:
     """Sends text or raw lines, and warns once about each sign of misread input."""
 
-    def __init__(self, producer: Producer, settings: ProduceSettings) -> None:
+    def __init__(self, producer: Producer, settings: ProduceSettings, keys: KeyPartitions) -> None:
         self._producer = producer
         self._settings = settings
+        self._keys = keys
         self._checks_separator = settings.key_separator is not None
         self._checks_encoding = self._checks_line_ends = settings.input_format == "text"
 
@@ -120,11 +124,14 @@ class TextLineSender:
             )
         if self._checks_encoding and not line.isascii():
             self._check_encoding(line, number)
+        partition = settings.partition
+        if partition is None and key is not None:
+            partition = await self._keys.partition_of(key)
         future = self._producer.send(
             value,
             key=key,
             headers=settings.headers,
-            partition=settings.partition,
+            partition=partition,
             options=settings.options,
         )
         return future, len(value or b"")
@@ -143,9 +150,10 @@ class TextLineSender:
 class JsonLineSender:
     """Sends records given as JSON objects. Command-line options override their fields."""
 
-    def __init__(self, producer: Producer, settings: ProduceSettings) -> None:
+    def __init__(self, producer: Producer, settings: ProduceSettings, keys: KeyPartitions) -> None:
         self._producer = producer
         self._settings = settings
+        self._keys = keys
         given = (settings.options or RecordOptions())._asdict()
         self._overrides = {name: value for name, value in given.items() if value}
         for relative, absolute in (("delay_ms", "deliver_at_ms"), ("ttl_ms", "expires_at_ms")):
@@ -178,20 +186,22 @@ class JsonLineSender:
             record.value,
             key=key,
             headers=headers,
-            partition=self._partition(record, key),
+            partition=await self._partition(record, key),
             timestamp_ms=record.timestamp_ms,
             dedup_id=record.dedup_id,
             options=options if any(options) else None,
         )
         return future, len(record.value or b"")
 
-    def _partition(self, record: InputRecord, key: bytes | None) -> int | None:
-        if self._settings.partition is not None or record.partition is None:
+    async def _partition(self, record: InputRecord, key: bytes | None) -> int | None:
+        if self._settings.partition is not None:
             return self._settings.partition
-        if self._settings.keep_partitions:
+        if self._settings.keep_partitions and record.partition is not None:
             return record.partition
         # A key or id must go where other producers send it, whatever the source's partition count.
-        if key is not None or record.dedup_id is not None:
+        if key is not None:
+            return await self._keys.partition_of(key, record.key_hash)
+        if record.dedup_id is not None or record.partition is None:
             return None
         return record.partition % self._settings.topic_partitions
 
@@ -212,12 +222,13 @@ def _check_protocol_data(
 
 
 class InputRecord(NamedTuple):
-    """A record to produce. `partition` is the one that it was read from."""
+    """A record to produce. `partition` and `key_hash` describe the topic that it was read from."""
 
     key: bytes | None
     value: bytes | None
     headers: list[Header]
     partition: int | None
+    key_hash: KeyHash
     timestamp_ms: int | None
     dedup_id: str | None
     options: RecordOptions
@@ -232,6 +243,7 @@ def parse_record(line: bytes) -> InputRecord:
         value=_pop_bytes(fields, "value"),
         headers=_pop_headers(fields),
         partition=_pop(fields, "partition", int),
+        key_hash=_pop_key_hash(fields),
         timestamp_ms=_pop(fields, "timestamp_ms", int),
         dedup_id=_pop(fields, "dedup_id", str) or None,
         options=RecordOptions(
@@ -289,6 +301,15 @@ def _pop_bytes(fields: dict[str, Any], name: str) -> bytes | None:
         return base64.b64decode(encoded, validate=True)
     except ValueError:
         raise ValueError(f"'{name}_base64' is not valid base64") from None
+
+
+def _pop_key_hash(fields: dict[str, Any]) -> KeyHash:
+    name = _pop(fields, "key_hash", str)
+    if name is None:
+        return KEY_HASH_UNSPECIFIED
+    if name not in KEY_HASHES:
+        raise ValueError(f"'key_hash' must be one of {', '.join(KEY_HASHES)}")
+    return KEY_HASHES[name]
 
 
 def _pop_headers(fields: dict[str, Any]) -> list[Header]:

@@ -15,16 +15,19 @@ import click
 
 from node.base.config.values import ValueRefused, parse_duration_ms
 from node.base.filters.cel import RecordFilter
+from node.base.key_hash_text import KEY_HASH_NAMES
 from node.cli.completion import complete_topic
 from node.cli.framework import failures, option
 from node.cli.framework.output import ItemPrinter, json_line, record_dict, shown
 from node.cli.framework.session import current_settings, failed, run
+from node.cli.messages.key_partitions import with_chosen_hash
 from node.cli.messages.merged_reader import MergedReader, read_by_time, warn_of_transactions
 from node.cli.messages.search import SCAN_RECORDS, Search, parse_filter, parse_offsets
 from node.protocols.activemq.openwire.errors import MalformedFrame
 from node.protocols.activemq.openwire.primitive_maps import read_body
 from quorumq import Client, ConsumedRecord, Reader, Record, Start, Time
 from quorumq.errors import Corrupt, RecordTooLarge
+from quorumq.v1.admin_pb2 import KEY_HASH_QUORUMQ, KEY_HASH_UNSPECIFIED, KeyHash
 
 MESSAGE_BYTES_MAX = 18 << 20  # the largest record there may be
 
@@ -159,12 +162,12 @@ def command(
         whole = open_reader(partitions=partitions or None)
         if given["follow"]:
             async with whole:
-                return await _print_records(whole, printer, count, search)
+                return await _print_records(client, whole, printer, count, search)
         async with read_by_time(client, whole, open_reader) as reader:
             is_held_back = await warn_of_transactions(client, topic, reader.positions)
             if search is not None:
                 search.is_held_back = is_held_back
-            return await _print_records(reader, printer, count, search)
+            return await _print_records(client, reader, printer, count, search)
 
     try:
         with one_start_for_all(partitions):
@@ -178,7 +181,11 @@ def command(
 
 
 async def _print_records(
-    reader: Reader | MergedReader, printer: Printer, count: int | None, search: Search | None
+    client: Client,
+    reader: Reader | MergedReader,
+    printer: Printer,
+    count: int | None,
+    search: Search | None,
 ) -> failures.CommandFailed | None:
     """Returns the failure of the last record that could not be read."""
     trouble: failures.CommandFailed | None = None
@@ -198,6 +205,7 @@ async def _print_records(
             break
         records = batch.records()
         records = records[:left] if search is None else search.matches(records, left)
+        await printer.learn_key_hash(client, records)
         printer.print(records)
         left = None if left is None else left - len(records)
         if search is not None and search.has_stopped:
@@ -212,7 +220,23 @@ class Printer(ItemPrinter[Record | ConsumedRecord]):
     """`form` may also be `VALUE`."""
 
     def __init__(self, form: str) -> None:
-        super().__init__(form, _LINES.get(form, _json_line))
+        super().__init__(form, _LINES.get(form, self._json_line))
+        self._is_json = form not in _LINES
+        self._key_hash: KeyHash = KEY_HASH_UNSPECIFIED
+
+    async def learn_key_hash(
+        self, client: Client, records: Sequence[Record | ConsumedRecord]
+    ) -> None:
+        """Looks up the topic's hash before the first key is printed, because a copy needs it."""
+        if self._is_json and not self._key_hash and any(one.key is not None for one in records):
+            metadata = await with_chosen_hash(client, records[0].topic)
+            self._key_hash = metadata.key_hash or KEY_HASH_QUORUMQ  # Older nodes report none.
+
+    def _json_line(self, record: Record | ConsumedRecord) -> bytes:
+        fields = record_dict(record)
+        if record.key is not None and self._key_hash > KEY_HASH_QUORUMQ:
+            fields["key_hash"] = KEY_HASH_NAMES[self._key_hash]
+        return json_line(fields).encode()
 
 
 def _value_line(record: Record | ConsumedRecord) -> bytes:
@@ -222,10 +246,6 @@ def _value_line(record: Record | ConsumedRecord) -> bytes:
 def _table_line(record: Record | ConsumedRecord) -> bytes:
     location = f"{record.partition}:{record.offset}"
     return f"{location}\t{shown(record.key)}\t{shown(readable_value(record))}".encode()
-
-
-def _json_line(record: Record | ConsumedRecord) -> bytes:
-    return json_line(record_dict(record)).encode()
 
 
 _LINES = {VALUE: _value_line, "table": _table_line}

@@ -29,7 +29,6 @@ from node.delivery.dead_letters.routes import (
     destination_deleted,
 )
 from node.delivery.dead_letters.storing import LetterStore, TargetPartition
-from node.delivery.dead_letters.targets import partition_of_key
 from node.delivery.dead_letters.transit import DestinationKey, Transit
 from node.log.produce.fan_out_window import FanOutWindow, is_wide
 from node.log.produce.group_requests import GroupRequests
@@ -37,6 +36,7 @@ from node.partition.commands import DeadLetterOrigin
 from node.partition.offset_bits import bytes_of, offsets_of
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.shared.model import topic_of_instance
+from node.store.metadata.topics.key_hashes import partition_of_key
 from node.store.metadata.topics.model import Topic
 from node.v1 import command_pb2
 from node.v1.shared_pb2 import AppendCopiesRequest

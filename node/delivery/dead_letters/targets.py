@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterator
-from functools import lru_cache
 from typing import NamedTuple
 
 from node.base.rpc.errors import RequestRefused
@@ -22,13 +21,12 @@ from node.store.metadata.routing.model import (
     StoredExchange,
 )
 from node.store.metadata.subscription_names import named_subscription
-from node.store.metadata.topics.growth import grown_slot_map
+from node.store.metadata.topics.key_hashes import has_owned as has_owned
+from node.store.metadata.topics.key_hashes import partition_of_key as partition_of_key
 from node.store.metadata.topics.model import (
-    SLOTS_PER_PARTITION,
     Subscription,
     SubscriptionKind,
     Topic,
-    TopicGrowth,
     namespace_of,
 )
 from node.store.metadata.topics.names import DEAD_LETTER_QUEUE, escape
@@ -188,27 +186,3 @@ class TargetFinder:
                 queues.append(address_of(catalog, namespace, key))
             queues += [_address_of_key(catalog, one.queue_key) for one in bindings if one.queue_key]
         return queues
-
-
-def partition_of_key(topic: Topic, key: bytes) -> int:
-    return topic.partition_of_slot(zlib.crc32(key) % topic.hash_slots)
-
-
-def has_owned(topic: Topic, partition: int, key: bytes) -> bool:
-    """Returns whether any slot map of the topic has assigned the key to this partition."""
-    digest = zlib.crc32(key)
-    maps = _slot_owners(topic.initial_partitions, topic.growths)
-    return any(owners[digest % len(owners)] == partition for owners in maps)
-
-
-@lru_cache(maxsize=4)
-def _slot_owners(partitions: int, growths: tuple[TopicGrowth, ...]) -> list[list[int]]:
-    """Returns every slot map that the topic has had, as the partition of each slot. It replays the
-    growths, since the catalog keeps only the latest map."""
-    maps = [[slot % partitions for slot in range(partitions * SLOTS_PER_PARTITION)]]
-    for growth in growths:
-        if growth.partitions > partitions:
-            data = grown_slot_map(maps[-1], partitions, growth.partitions)
-            maps.append([int.from_bytes(data[n : n + 2], "little") for n in range(0, len(data), 2)])
-            partitions = growth.partitions
-    return maps

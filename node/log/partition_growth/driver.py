@@ -8,6 +8,8 @@ routed, and returns its *boundary offset*, where those records end.
 The new partitions and the new slot map appear only in the last step. No record can therefore be
 routed by the new map while the old one is still accepted somewhere. Each step may be repeated, and
 the controller's leader completes every growth that it finds begun.
+
+A change of the topic's `key_hash` also moves keys. It begins a growth that adds no partition.
 """
 
 from __future__ import annotations
@@ -68,19 +70,30 @@ class GrowthDriver:
         while (topic := self._current(topic)).partitions < partitions:
             if not topic.pending_partitions:
                 await self._begin(topic, partitions, deadline)
-            try:
-                await self.router.next_epoch(topic, deadline)
-            except RequestRefused as refused:
-                if not refused.error.retriable:
-                    raise
-                text = f"partitions are being added to {topic.name}, which will finish by itself"
-                raise RequestRefused("OUTCOME_UNKNOWN", text, retriable=True) from refused
+            await self._await_epoch(topic, "partitions are being added to", deadline)
         await self.subscriptions.open_all(topic, Deadline(min(HOLD_S, deadline.left_s())))
 
+    async def check_partitions(self, topic: Topic, deadline: Deadline) -> None:
+        """Raises RequestRefused unless every partition answers. One that cannot be fenced would
+        keep the producers of all others waiting."""
+        await self._fence_all(topic, 0, deadline)  # Epoch 0 fences nothing.
+
+    async def await_key_hash(self, topic: Topic, deadline: Deadline) -> None:
+        """Returns when no producer can use the former key hash. Raises RequestRefused."""
+        if (topic := self._current(topic)).pending_partitions:
+            await self._await_epoch(topic, "the key hash is being changed in", deadline)
+
+    async def _await_epoch(self, topic: Topic, activity: str, deadline: Deadline) -> None:
+        try:
+            await self.router.next_epoch(topic, deadline)
+        except RequestRefused as refused:
+            if not refused.error.retriable:
+                raise
+            text = f"{activity} {topic.name}, which will finish by itself"
+            raise RequestRefused("OUTCOME_UNKNOWN", text, retriable=True) from refused
+
     async def _begin(self, topic: Topic, partitions: int, deadline: Deadline) -> None:
-        # A partition that cannot be fenced would keep the producers of all others waiting.
-        # Epoch 0 fences nothing, and only checks that every partition answers.
-        await self._fence_all(topic, 0, deadline)
+        await self.check_partitions(topic, deadline)
         try:
             await self.access.command(
                 lambda: self._begin_command(self._current(topic), partitions), c.Done, deadline

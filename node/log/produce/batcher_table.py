@@ -8,7 +8,6 @@ A fan-out can reach all of them, so its excess batchers are dropped as soon as t
 
 from __future__ import annotations
 
-import zlib
 from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from functools import partial
@@ -19,6 +18,7 @@ from node.base.records.groups import ordering_key
 from node.log.produce.batcher import BatcherContext, PartitionBatcher
 from node.log.produce.budget import ALARMED_BYTES_MAX, Budget
 from node.store.metadata.shared.model import FIRST_INSTANCE_ID
+from node.store.metadata.topics.key_hashes import partitioner_of
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.producer_ids import ProducerIds
 from quorumq.v1.records_pb2 import Record
@@ -51,15 +51,13 @@ class BatcherTable:
         if topic.partitions == 1:
             return [self.of_partition(topic, 0)] * len(records)
         random_partition = self._random.randrange(0, topic.partitions)
+        partition_of = partitioner_of(topic)
         batchers = []
         for record in records:
             key = ordering_key(record)
             if key is None and record.dedup_id:
                 key = record.dedup_id.encode()
-            if key is None:
-                partition = random_partition
-            else:
-                partition = topic.partition_of_slot(zlib.crc32(key) % topic.hash_slots)
+            partition = random_partition if key is None else partition_of(key)
             batchers.append(self.of_partition(topic, partition))
         return batchers
 

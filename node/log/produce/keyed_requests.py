@@ -24,9 +24,11 @@ from node.base.work.steps import Steps, completed
 from node.log.produce.batch import ProducedBatch
 from node.log.produce.split_answer import Answer, combined_answer
 from node.store.metadata.partition_router import PartitionRouter, growth_unfinished, topic_deleted
+from node.store.metadata.topics.key_hashes import partitioner_of
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.topic_settings import settings_of
 from node.v1 import wire_pb2 as wire
+from quorumq.v1.admin_pb2 import KeyHash
 from quorumq.v1.errors_pb2 import REASON_STALE_PARTITIONS
 
 
@@ -47,6 +49,7 @@ class KeyedRequest:
     answer: Answer
     finished: Callable[[], None]
     begun_at: float
+    key_hash: KeyHash  # applies if the topic sets none
     answer_by: float = 0.0
     shares: list[ProducedBatch] = field(default_factory=list)
     unanswered: int = 0  # shares without a response
@@ -124,14 +127,15 @@ class KeyedRequests:
             topic = self._router.catalog.topic(topic.number) or topic
         return topic
 
-    def splitting(self, topic: Topic, batch: bytes | memoryview) -> Steps[list[PartitionShare]]:
+    def splitting(
+        self, topic: Topic, batch: bytes | memoryview, key_hash: KeyHash
+    ) -> Steps[list[PartitionShare]]:
         """Divides a batch among the partitions, in steps between which the caller may yield."""
         yield  # Large batches take turns before they are expanded.
         return (
             yield from split_by_partition(
                 batch,
-                hash_slots=topic.hash_slots,
-                partition_of_slot=topic.partition_of_slot,
+                partition_of=partitioner_of(topic, key_hash),
                 keyless_partition=self._random.randrange(0, topic.partitions),
                 uncompressed_bytes_max=settings_of(topic).limits.batch_bytes_max,
             )
@@ -147,7 +151,7 @@ class KeyedRequests:
             if stale:
                 records = records_of(bytes(batch))
                 batch = batch_of([records[request_index] for request_index in stale])
-            shares = shares or completed(self.splitting(topic, batch))
+            shares = shares or completed(self.splitting(topic, batch, request.key_hash))
         except Exception as error:
             raise refused_of(error) from error
         request.stale = []

@@ -66,7 +66,7 @@ class RequestResolver:
         topic = await self._keyed.admit(topic, deadline)
         if not is_large:
             return topic, ()
-        return topic, await self._paced(self._keyed.splitting(topic, batch))
+        return topic, await self._paced(self._keyed.splitting(topic, batch, received.key_hash))
 
     async def check_size(self, batch: bytes | memoryview, bytes_max: int) -> bool:
         """Returns whether a client's batch is large. Raises RequestRefused unless it can be parsed
@@ -98,7 +98,7 @@ class RequestResolver:
         begun_at: float,
     ) -> list[ProducedBatch]:
         """Returns one batch for each partition of the request. Raises RequestRefused."""
-        request, batch, leader_term, ingested = received
+        request, batch, leader_term, ingested, key_hash = received
         if batch is None:
             raise bad_request("batch", "is required")
         check_request(request)
@@ -140,6 +140,7 @@ class RequestResolver:
             answer=answer,
             finished=finished,
             begun_at=begun_at,
+            key_hash=key_hash,
         )
         return self._keyed.split(keyed, shares)
 

@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import asyncio
-import zlib
 from dataclasses import dataclass
 
 from google.protobuf.message import DecodeError
@@ -23,6 +22,7 @@ from node.log.produce.publisher import BatchingPublisher
 from node.log.produce.requests import check_request
 from node.log.produce.service import ProduceService
 from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.key_hashes import partitioner_of
 from node.store.metadata.topics.model import Topic
 from node.v1 import wire_pb2 as wire
 from quorumq.v1.errors_pb2 import Error
@@ -94,7 +94,7 @@ class UnaryProduce:
                 partition = request.partition
             elif record.HasField("key") or record.dedup_id:
                 key = record.key if record.HasField("key") else record.dedup_id.encode()
-                partition = topic.partition_of_slot(zlib.crc32(key) % topic.hash_slots)
+                partition = partitioner_of(topic, received.key_hash)(key)
             else:
                 burst = self._join_burst(topic)
                 partition = burst.partition

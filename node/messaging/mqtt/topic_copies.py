@@ -111,7 +111,7 @@ class TopicCopies:
         if (topic := self._catalog.topic_by_id(target.row.topic_id)) is None:
             return ()
         partition = None
-        if mapped.has_kafka_hash:
+        if mapped.has_kafka_hash and not settings_of(topic).key_hash:
             partition = kafka_partition_of(record.key, topic.partitions)
         if (route := self._routes.get((topic.topic_id, partition))) is None:
             if len(self._routes) >= _ROUTES_MAX:

@@ -19,6 +19,7 @@ from node.base.work.steps import completed
 from node.messaging.routing.submission import RoutedMessage
 from node.partition.commands import PositionCommit, TransactionRef
 from node.partition.queues.update import QueueAcks
+from node.store.metadata.topics.key_hashes import partitioner_of
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.topic_settings import settings_of
 
@@ -118,8 +119,7 @@ class StepWork:
             self._keyless[topic.number] = self._random.randrange(0, topic.partitions)
         steps = split_by_partition(
             data,
-            hash_slots=topic.hash_slots,
-            partition_of_slot=topic.partition_of_slot,
+            partition_of=partitioner_of(topic),
             keyless_partition=self._keyless[topic.number],
             uncompressed_bytes_max=settings_of(topic).limits.batch_bytes_max,
         )

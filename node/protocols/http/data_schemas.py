@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from node.api.auth.options import AuthMode
 from node.api.records import HEADERS_MAX, PRIORITY_MAX
+from node.base.key_hash_text import KEY_HASHES
 from node.protocols.http import record_format
 from node.protocols.http.json_input import NUMBER_MAX, UINT32_MAX, JsonObject
 from node.protocols.http.producing import PRODUCE_RECORDS_MAX
@@ -66,7 +67,8 @@ _CONTENT = {
     "value": described(_TEXT_OR_NULL, "Null means no value, which differs from an empty one."),
     "value_base64": described(BASE64, "Replaces `value`."),
     "subject": described(TEXT, "The routing key for subscription filters."),
-    "priority": integer_schema(0, PRIORITY_MAX),
+    "priority": described(integer_schema(0, 255), f"Up to {PRIORITY_MAX} without protocol data."),
+    "protocol_data_base64": described(BASE64, "What only the sender's protocol can show."),
     "dedup_id": described(TEXT, "A second record with this id is not stored in the partition."),
     "timestamp_ms": described(_TIME, "When the record was created. Default: its append time."),
     "deliver_at_ms": described(COUNT, "Queues do not deliver the record before this time."),
@@ -83,6 +85,7 @@ DATA_SCHEMAS: dict[str, JsonObject] = {
         headers=_NEW_HEADERS,
         delay_ms=described(COUNT, "Replaces `deliver_at_ms`, counting from the append."),
         ttl_ms=described(COUNT, "Replaces `expires_at_ms`, counting from the append."),
+        key_hash=described({"enum": list(KEY_HASHES)}, "The hash of a copied record's topic."),
         **{name: {"description": "Ignored."} for name in record_format.ASSIGNED_FIELDS},
     )
     | {"anyOf": [{"required": ["value"]}, {"required": ["value_base64"]}]},
@@ -91,10 +94,9 @@ DATA_SCHEMAS: dict[str, JsonObject] = {
         topic=TEXT,
         partition=PARTITION,
         offset=COUNT,
-        **_CONTENT | {"priority": integer_schema(0, 255)},  # AMQP has more priorities.
+        **_CONTENT,
         headers=_array(_response(("name", "type"), **_HEADER)),
         append_time_ms=COUNT,
-        protocol_data_base64=described(BASE64, "Of a JMS message, with the encoding `base64`."),
     ),
     "LeasedRecord": {"allOf": [schema_reference("StoredRecord"), _response(**_LEASED)]},
     "ProduceRequest": _request(

@@ -12,8 +12,9 @@ from node.protocols.http import json_input
 from node.protocols.http.exchange import TOPIC_PATH, Exchange, JsonEndpoint, JsonReply
 from node.protocols.http.json_input import UINT32_MAX, JsonObject
 from node.protocols.http.proto_json import to_json
-from node.protocols.http.record_format import parse_record
+from node.protocols.http.record_format import parse_key_hash, parse_record
 from node.v1 import wire_pb2 as wire
+from quorumq.v1.admin_pb2 import KeyHash
 
 PRODUCE_BODY_BYTES_MAX = 8 << 20
 PRODUCE_RECORDS_MAX = 1_000
@@ -26,8 +27,14 @@ def produce_endpoint(api: BrokerApi) -> JsonEndpoint:
 
 async def _produce(api: BrokerApi, exchange: Exchange) -> JsonReply:
     topic = exchange.topic
-    received = await exchange.convert(exchange.body_bytes, partial(_parse, topic, exchange.body))
-    response = await api.publish(received, exchange.context)
+    parse = partial(_parse, topic, exchange.body)
+    received, source_key_hash = await exchange.convert(exchange.body_bytes, parse)
+    choose_hash = None
+    if source_key_hash is not None:
+        choose_hash = partial(
+            api.admin.definitions.choose_key_hash, source_key_hash, exchange.context
+        )
+    response = await api.publish(received, exchange.context, choose_hash=choose_hash)
     results = list(response.results) or [
         wire.ProduceResult(
             partition=response.partition,
@@ -49,7 +56,8 @@ async def _produce(api: BrokerApi, exchange: Exchange) -> JsonReply:
     )
 
 
-def _parse(topic: str, body: JsonObject) -> ReceivedProduce:
+def _parse(topic: str, body: JsonObject) -> tuple[ReceivedProduce, KeyHash | None]:
+    """Also returns the `key_hash` of the first key, or None if no key needs a partition."""
     json_input.as_object(body, "", ("records", "partition", "expected_next_offset"))
     request = wire.ProduceRequest(topic=topic)
     if (partition := body.get("partition")) is not None:
@@ -58,7 +66,11 @@ def _parse(topic: str, body: JsonObject) -> ReceivedProduce:
         request.expected_next_offset = json_input.as_integer(offset, "expected_next_offset")
     items = json_input.as_array(body.get("records"), "records", 1, PRODUCE_RECORDS_MAX)
     records = [parse_record(item, f"records[{index}]") for index, item in enumerate(items)]
-    return ReceivedProduce(request, encode_batch(records))
+    received = ReceivedProduce(request, encode_batch(records))
+    keyed = [index for index, record in enumerate(records) if record.HasField("key")]
+    if partition is not None or not keyed:
+        return received, None
+    return received, parse_key_hash(items[keyed[0]], f"records[{keyed[0]}]")
 
 
 def _result_json(result: wire.ProduceResult) -> JsonObject:

@@ -12,6 +12,7 @@ from node.api.records import (
     DeliveredRecord,
     decode_delivery,
 )
+from node.base.key_hash_text import KEY_HASHES
 from node.base.rpc.errors import bad_request
 from node.protocols.http import json_input
 from node.protocols.http.json_input import NUMBER_MAX, JsonObject
@@ -19,6 +20,7 @@ from node.protocols.http.proto_json import base64_json, double_json
 from node.v1 import wire_pb2 as wire
 from quorumq import records
 from quorumq.v1 import records_pb2 as pb
+from quorumq.v1.admin_pb2 import KEY_HASH_UNSPECIFIED, KeyHash
 
 ENCODINGS = ("text", "base64")
 HEADER_TYPES = {name.removeprefix("HEADER_TYPE_"): number for name, number in pb.HeaderType.items()}
@@ -30,7 +32,7 @@ ASSIGNED_FIELDS = (
 )
 _RECORD_FIELDS = frozenset(
     ("key", "key_base64", "value", "value_base64", "headers", "subject", "dedup_id", "priority")
-).union(TIME_FIELDS, ASSIGNED_FIELDS, ["protocol_data_base64"])
+).union(TIME_FIELDS, ASSIGNED_FIELDS, ["key_hash", "protocol_data_base64"])
 _HEADER_FIELDS = ("name", "value", "value_base64", "type")
 _TYPE_NAMES = {number: name for name, number in HEADER_TYPES.items()}
 _RAW_TYPES = ("BYTES", "UNSPECIFIED")
@@ -62,6 +64,14 @@ def parse_record(document: object, path: str) -> pb.Record:
             least = -NUMBER_MAX if name == "timestamp_ms" else 0
             setattr(record, name, json_input.as_integer(value, f"{path}.{name}", least))
     return record
+
+
+def parse_key_hash(document: object, path: str) -> KeyHash:
+    """Returns the hash of the topic from which a record was read. Raises RequestRefused."""
+    name = json_input.as_object(document, path, _RECORD_FIELDS).get("key_hash")
+    if name is None:
+        return KEY_HASH_UNSPECIFIED
+    return KEY_HASHES[json_input.as_choice(name, f"{path}.key_hash", KEY_HASHES)]
 
 
 def parse_headers(document: object, path: str) -> list[pb.Header]:

@@ -10,6 +10,7 @@ from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.store.metadata.catalog_access import CatalogAccess, shown
 from node.store.metadata.partition_router import PartitionRouter, client_endpoint, full_name
+from node.store.metadata.stored_keys import StoredKeys
 from node.store.metadata.topics.model import INTERNAL_TOPICS, Topic
 from node.store.metadata.topics.topic_settings import with_defaults
 from node.store.metadata.workers import by_node
@@ -24,6 +25,7 @@ class MetadataService:
         self._cluster = cluster
         self._router = router
         self._access = access
+        self.stored_keys = StoredKeys(router)
 
     async def get_metadata(
         self, request: pb.GetMetadataRequest, call: Call
@@ -32,6 +34,8 @@ class MetadataService:
         unknown, or after a restart, when it may not know of added partitions."""
         if len(request.topics) > TOPICS_MAX:
             raise bad_request("topics", f"{len(request.topics)} names, {TOPICS_MAX} at most")
+        if request.choose_key_hash and len(request.topics) != 1:
+            raise bad_request("choose_key_hash", "needs exactly one topic")
         if request.topics and not self._router.is_catalog_current:
             await self._access.fresh(Deadline.of(call))
         rows: dict[str, pb.TopicMetadata | None] = {}
@@ -43,6 +47,10 @@ class MetadataService:
             is_fresh = await self._access.fresh(Deadline.of(call))
             for name, row in rows.items():
                 rows[name] = row or self._lookup(name) or _describe_missing(name, is_fresh=is_fresh)
+        for name, row in rows.items() if request.choose_key_hash else ():
+            if row is not None and not row.HasField("error"):
+                source = request.source_key_hash
+                row.key_hash = await self.stored_keys.choose_hash(name, source, Deadline.of(call))
         catalog = self._access.catalog
         alive = (one for one in catalog.members() if self._cluster.is_alive(one.node_id))
         return pb.GetMetadataResponse(
@@ -88,6 +96,7 @@ class MetadataService:
             batch_bytes_max=config.batch_bytes_max,
             feature_level=config.feature_level,
             growths=growth_messages(topic),
+            key_hash=config.key_hash,
         )
 
     def _replica_nodes(self, group_id: int) -> list[int]:

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from node.delivery.dead_letters.targets import partition_of_key
+from node.store.metadata.topics.key_hashes import partition_of_key
 from quorumq.v1 import admin_pb2 as pb
 from tests.simulation.api.adapters import ANYONE, api_of, stored, with_api
 from tests.simulation.api.declared import Declared, declared, numbers

@@ -7,7 +7,7 @@ import pytest
 from cluster import features
 from node.api.records import decode_delivery
 from node.base.records.deaths import add_death
-from node.delivery.dead_letters.targets import partition_of_key
+from node.store.metadata.topics.key_hashes import partition_of_key
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as messaging
 from quorumq.v1 import queues_pb2 as pb

@@ -61,3 +61,11 @@ async def test_the_idle_expiry_of_a_stream_subscription(root):
 @as_root
 async def test_compaction_behind_an_empty_queue(root):
     await check_refused(root, COMPACTING % "false", COMPACTING % "true", 2)
+
+
+@as_root
+async def test_a_key_hash_is_applied_exported_and_kept_unless_it_is_given(root):
+    await root.apply("topics: [{name: orders, partitions: 2, key_hash: murmur2}]")
+    assert await root.drift("topics: [{name: orders, partitions: 2}]") == set()
+    await root.apply("topics: [{name: orders, partitions: 2, key_hash: crc32}]")
+    assert "key_hash: crc32" in await root.export()

@@ -8,6 +8,7 @@ import pytest
 from node.api.records import DeliveredRecord
 from node.cli.framework import failures
 from node.cli.framework.output import json_line, record_dict
+from node.cli.messages.key_partitions import KeyPartitions
 from node.cli.messages.produce import produce_lines
 from node.cli.messages.produce_input import ProduceSettings
 from node.protocols.http.record_format import parse_record, record_json
@@ -39,7 +40,7 @@ async def printed(client, records):
 async def load(client, file, lines, settings=JSONL):
     file.write_text("\n".join(lines))
     async with client.producer("copy") as producer:
-        await produce_lines(producer, str(file), settings)
+        await produce_lines(producer, str(file), settings, KeyPartitions(client, "copy"))
 
 
 async def copied(client, offset):

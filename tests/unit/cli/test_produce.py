@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from node.cli.framework import failures
+from node.cli.messages.key_partitions import KeyPartitions
 from node.cli.messages.produce import produce_lines
 from node.cli.messages.produce_input import ProduceSettings
 from tests.client_harness.backends import Harness, in_process
@@ -32,7 +33,7 @@ async def ended(harness: Harness, file: Path, **fields: object) -> failures.Comm
     client = await harness.client()
     async with client.producer("t", delivery_timeout_ms=2_000) as producer:
         with pytest.raises(failures.CommandFailed) as caught:
-            await produce_lines(producer, str(file), wanted(**fields))
+            await produce_lines(producer, str(file), wanted(**fields), KeyPartitions(client, "t"))
     return caught.value
 
 

@@ -70,6 +70,7 @@ class MemoryCatalog:
             told.partition_count = info.config.partitions
             told.record_bytes_max = info.config.record_bytes_max
             told.batch_bytes_max = info.config.batch_bytes_max
+            told.key_hash = info.config.key_hash
             told.feature_level = info.config.feature_level
             for number in range(info.config.partitions):
                 told.partitions.add(partition=number, leader=leader)

@@ -115,7 +115,7 @@ export class Accumulator implements BatchOwner {
   }
 
   #partitionOf(hashed: Uint8Array | string, isKey: boolean): number {
-    const usesKafkaHash = isKey && this.settings.kafkaKeyHash;
+    const usesKafkaHash = isKey && this.settings.kafkaKeyHash && !this.routing.keyHash;
     return usesKafkaHash ? kafkaPartition(hashed, this.routing.partitionCount) : partitionForKey(hashed, this.routing);
   }
 

@@ -1,6 +1,6 @@
 import { crc32 } from "node:zlib";
 import { failure } from "../failures.js";
-import type { TopicMetadata } from "../gen/quorumq/v1/admin_pb.js";
+import { KeyHash, type TopicMetadata } from "../gen/quorumq/v1/admin_pb.js";
 import type { Leader } from "../gen/quorumq/v1/errors_pb.js";
 
 /** How a topic maps keys to partitions. */
@@ -9,10 +9,14 @@ export interface Partitioning {
   hashSlots: number;
   /** The partition of each slot. Without it, a slot belongs to the partition `slot % partitionCount`. */
   slotMap?: readonly number[];
+  /** The topic's `key_hash` setting. */
+  keyHash?: KeyHash;
 }
 
 /** Returns the partition of a key. All quorumq clients use this rule. A string is hashed as UTF-8. */
 export function partitionForKey(key: Uint8Array | string, topic: Partitioning): number {
+  if (topic.keyHash === KeyHash.MURMUR2) return kafkaPartition(key, topic.partitionCount);
+  if (topic.keyHash === KeyHash.CRC32) return crc32(key) % topic.partitionCount;
   const slot = crc32(key) % topic.hashSlots;
   return topic.slotMap?.[slot] ?? slot % topic.partitionCount;
 }

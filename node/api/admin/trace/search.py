@@ -51,7 +51,7 @@ async def search(local: LocalReplica, request: own.ScanRequest) -> own.ScanRespo
     end = min(request.position or store.machine.visible_end, store.machine.visible_end)
     scanned.end_offset = end
     fetcher = Fetcher()
-    while (last := _last_before(store.machine, end)) is not None:
+    while (last := store.machine.last_stored_before(end)) is not None:
         if (row := await fetcher.read(store.find, last)) is None:
             break
         end = max(row.base_offset, store.machine.first_offset)
@@ -106,14 +106,6 @@ async def _search_batch(
                     return offset
         await pause_if_due()
     return first
-
-
-def _last_before(machine: PartitionMachine, end: int) -> int | None:
-    """Returns the highest offset below `end` whose record is stored."""
-    last = machine.compacted.skip_back(end - 1)
-    while holes := machine.holes.within(last, last + 1):
-        last = machine.compacted.skip_back(holes[0].first_offset - 1)
-    return last if last >= machine.first_offset else None
 
 
 async def find_letter(

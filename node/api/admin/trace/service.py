@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from zlib import crc32
-
 from node.api.admin.scans import OFFSET_MAX, ask_briefly, scan_page
 from node.api.admin.trace.operations import TraceOperations
 from node.api.admin.trace.tracer import Tracer
@@ -11,6 +9,7 @@ from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, check_within
 from node.base.rpc.fan_out import ask_each
 from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.topics.key_hashes import partition_of_key
 from node.store.metadata.topics.model import Topic
 from node.v1 import monitoring_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
@@ -79,7 +78,7 @@ class AdminTraces:
         if request.HasField("key"):
             scan.key = request.key
             # The key's partition is searched first, but a producer may have chosen another.
-            key_partition = topic.partition_of_slot(crc32(request.key) % topic.hash_slots)
+            key_partition = partition_of_key(topic, request.key)
             partitions.sort(key=lambda partition: partition != key_partition)
         else:
             scan.dedup_id = request.dedup_id

@@ -13,10 +13,11 @@ from node.base.records.ingest import ingest_steps
 from node.base.records.timestamps import APPEND_TIMED, mark_batch
 from node.base.work.pace import in_turns
 from node.delivery.dead_letters.letters import encoded
-from node.delivery.dead_letters.targets import address_of, partition_of_key
+from node.delivery.dead_letters.targets import address_of
 from node.messaging.mirrors.context import MirrorContext
 from node.partition.commands import RememberIds
 from node.store.metadata.partition_router import propose, topic_deleted
+from node.store.metadata.topics.key_hashes import partition_of_key
 from node.store.metadata.topics.model import Topic, namespace_of
 from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica.local import LocalReplica

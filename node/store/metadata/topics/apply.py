@@ -42,6 +42,7 @@ from node.store.metadata.topics import commands as t
 from node.store.metadata.topics.model import (
     COORDINATOR_VERSIONS,
     EPOCH_MAX,
+    GROWTHS_MAX,
     NAMED_PRODUCERS_MAX,
     NUMBER_MAX,
     PARTITIONS_PER_TOPIC_MAX,
@@ -140,6 +141,12 @@ def alter_topic(tables: TopicTables, command: t.AlterTopic) -> CatalogReply:
         return stale(f"topic {topic.name} is at settings version {topic.settings_version}")
     if len(command.settings) > SETTINGS_BYTES_MAX:
         return LONG_SETTINGS
+    if command.moves_keys and not topic.pending_partitions:
+        if len(topic.growths) >= GROWTHS_MAX:
+            text = f"the keys of {topic.name} have moved {GROWTHS_MAX} times, the maximum"
+            return over_limit(text)
+        # A growth that adds no partition makes running producers fetch the new hash.
+        topic = replace(topic, pending_partitions=topic.partitions)
     operation_id = ""
     if factor != topic.replication_factor:
         if topic.is_shared:  # The factor of the shared groups has changed meanwhile.

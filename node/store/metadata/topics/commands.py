@@ -53,6 +53,7 @@ class AlterTopic(CatalogCommand):
     settings_version: int
     settings: bytes
     replication_factor: int = 0
+    moves_keys: bool = False  # The settings have another key hash.
 
 
 class ActivateTopic(CatalogCommand):

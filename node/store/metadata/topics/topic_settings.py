@@ -51,6 +51,7 @@ _RANGES: dict[str, tuple[int, int, bool]] = {
     "placement": (1, 2, True),
     "local_retention_bytes": (1, 2**53 - 1, True),
     "local_retention_ms": (1, 2**53 - 1, True),
+    "key_hash": (pb.KEY_HASH_QUORUMQ, pb.KEY_HASH_CRC32, True),
 }
 _LIMITS = BatchLimits()
 _MACHINE = commands.Settings()
@@ -96,6 +97,7 @@ class TopicSettings:
     local_retention_bytes: int
     local_retention_ms: int
     uses_append_time: bool = False
+    key_hash: pb.KeyHash = pb.KEY_HASH_UNSPECIFIED
     kafka_limits: KafkaLimits | None = None
     # `retention_keeps_backlog` is not set, but holds because nobody has chosen `retention_ms`.
     has_default_retention: bool = False
@@ -105,14 +107,16 @@ class TopicSettings:
         return self.retention_keeps_backlog and not self.has_default_retention
 
 
-def has_kafka_retention(config: pb.TopicConfig, kafka_configs: Container[str]) -> bool:
-    """Returns whether `retention_ms` is the default of a topic that a Kafka client has created.
+def is_created_by_kafka(config: pb.TopicConfig) -> bool:
+    """Recognizes the topic by Kafka's size limits, since it stores only the given configs."""
+    return config.batch_bytes_max == BYTES_LIMIT or config.record_bytes_max == KAFKA_RECORD_BYTES
 
-    Such a topic is recognized by Kafka's size limits, since it stores only the given configs.
-    """
+
+def has_kafka_retention(config: pb.TopicConfig, kafka_configs: Container[str]) -> bool:
+    """Returns whether `retention_ms` is the default of a topic that a Kafka client has created."""
     if config.retention_ms != KAFKA_RETENTION_MS or "retention.ms" in kafka_configs:
         return False
-    return config.batch_bytes_max == BYTES_LIMIT or config.record_bytes_max == KAFKA_RECORD_BYTES
+    return is_created_by_kafka(config)
 
 
 def asks_for_tiering(config: pb.TopicConfig | PolicySettings) -> bool:
@@ -226,6 +230,7 @@ def _parse_common(settings: bytes, version: int) -> TopicSettings:
         local_retention_bytes=config.local_retention_bytes,
         local_retention_ms=config.local_retention_ms,
         uses_append_time=uses_append_time(StoredKafkaConfigs.FromString(settings).kafka_configs),
+        key_hash=config.key_hash,
         kafka_limits=kafka_limits_of(settings),
         has_default_retention=has_default_retention,
     )

@@ -1,4 +1,4 @@
-"""Adds partitions to a topic during the traffic."""
+"""Adds partitions to a topic during the traffic, and may set its key hash."""
 
 from quorumq.errors import QuorumqError
 from tests.simulation.whole.ledger import now
@@ -14,9 +14,12 @@ async def operate(world, random):
     queue.partitions += 1
     queue.has_grown, queue.growth_began_at = True, now()
 
+    # Naming the default hash moves no key, but makes the producers switch as any change does.
+    settings = random.choice([{}, {"key_hash": "quorumq"}])
+
     async def grow():
         await world.client.admin.alter_topic(
-            queue.name, partitions=queue.partitions, allow_data_loss=True
+            queue.name, partitions=queue.partitions, allow_data_loss=True, **settings
         )
 
     # Repeating the call waits for a change whose outcome was unknown.

@@ -6,7 +6,7 @@ from contextlib import suppress
 from cluster.tasks import TaskGroupClosing
 from node.api.topics.groups import GroupRefused
 from node.base.rpc.errors import RequestRefused
-from node.delivery.dead_letters.targets import partition_of_key
+from node.store.metadata.topics.key_hashes import partition_of_key
 from tests.fuzz.kafka import read_back
 from tests.simulation.groups.harness import SimulatedMember, coordinator_of
 from tests.simulation.kafka import records

@@ -234,6 +234,7 @@ def test_a_field_of_a_newer_contract_is_refused_by_number() -> None:
         ("dedup_window_ms", (0, 1_000, 604_800_000), (-1, 999, 604_800_001)),
         ("producer_expiry_ms", (3_600_000, 31_536_000_000), (0, 3_599_999, 31_536_000_001)),
         ("feature_level", (1, 2), (0, 3)),
+        ("key_hash", (0, 3), (4,)),
     ],
 )
 def test_the_ranges_of_a_topics_settings(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import zlib
 from pathlib import Path
 
 import pytest
@@ -48,8 +49,7 @@ def split(batch: bytes, partitions: int = 4, keyless: int = 0) -> list[batches.P
     return completed(
         batches.split_by_partition(
             batch,
-            hash_slots=partitions * 64,
-            partition_of_slot=lambda slot: slot % partitions,
+            partition_of=lambda key: zlib.crc32(key) % partitions,
             keyless_partition=keyless,
             uncompressed_bytes_max=BYTES_MAX,
         )

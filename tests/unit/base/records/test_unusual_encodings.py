@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import zlib
+
 import pytest
 import zstandard
 
@@ -85,8 +87,7 @@ def test_a_batch_is_refused_alike_with_and_without_a_partition(defect: str) -> N
         completed(
             split_by_partition(
                 DEFECTIVE[defect],
-                hash_slots=2,
-                partition_of_slot=lambda slot: slot,
+                partition_of=lambda key: zlib.crc32(key) % 2,
                 keyless_partition=0,
                 uncompressed_bytes_max=1_000,
             )

@@ -1,5 +1,6 @@
 package io.quorumq.client;
 
+import io.quorumq.v1.KeyHash;
 import io.quorumq.v1.TopicMetadata;
 import java.nio.ByteBuffer;
 import java.nio.ByteOrder;
@@ -32,8 +33,14 @@ public final class Partitioner {
 
   /** Returns the partition of a key in the topic that the metadata describes. */
   public static int partition(byte[] key, TopicMetadata topic) {
+    if (topic.getKeyHash() == KeyHash.KEY_HASH_MURMUR2) {
+      return kafkaPartition(key, topic.getPartitionCount());
+    }
     CRC32 crc = new CRC32();
     crc.update(key);
+    if (topic.getKeyHash() == KeyHash.KEY_HASH_CRC32) {
+      return (int) (crc.getValue() % topic.getPartitionCount());
+    }
     int slot = (int) (crc.getValue() % topic.getHashSlots());
     return topic.getSlotMapCount() == 0 ? slot % topic.getPartitionCount() : topic.getSlotMap(slot);
   }

@@ -207,7 +207,8 @@ public final class RecordProducer implements AutoCloseable {
     }
     int bytesMax = Math.min(batchBytes, topic.metadata().getBatchBytesMax());
     sender.reroute();
-    OutgoingRecord record = kafkaKeyHash ? given.withKafkaPartition(router.partitions()) : given;
+    boolean usesOption = kafkaKeyHash && !router.hasKeyHash();
+    OutgoingRecord record = usesOption ? given.withKafkaPartition(router.partitions()) : given;
     PartitionQueue queue = router.route(record, size, bytesMax, sender::offer);
     Batch batch = queue.open();
     boolean fits = batch != null && batch.fits(record, size, bytesMax);

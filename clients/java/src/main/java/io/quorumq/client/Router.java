@@ -2,6 +2,7 @@ package io.quorumq.client;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
 
+import io.quorumq.v1.KeyHash;
 import io.quorumq.v1.OpenProducerResponse;
 import io.quorumq.v1.ProducerPartition;
 import io.quorumq.v1.TopicMetadata;
@@ -59,6 +60,10 @@ final class Router {
 
   int partitions() {
     return queues.size();
+  }
+
+  boolean hasKeyHash() {
+    return routing.getKeyHashValue() != KeyHash.KEY_HASH_UNSPECIFIED_VALUE;
   }
 
   long partitionEpoch() {

@@ -1,0 +1,25 @@
+"""Producers obey the key hash of their topic, and follow a change of it."""
+
+from zlib import crc32
+
+from quorumq.partitioner import kafka_partition_of
+from tests.languages.steps import in_parallel, store
+
+KEYS = [b"customer-%d" % number for number in range(30)]
+
+
+async def test_a_producer_obeys_the_key_hash_and_follows_a_change(libraries, observer):
+    async def scenario(library):
+        async def partitions():
+            results = await store(producer, [{"key": key, "value": b""} for key in KEYS])
+            return [result["partition"] for result in results]
+
+        await library.create_topic(2, key_hash="KEY_HASH_MURMUR2")
+        producer = await library.open("producer")
+        assert await partitions() == [kafka_partition_of(key, 2) for key in KEYS]
+        await observer.admin.alter_topic(library.topic, partitions=3)
+        assert await partitions() == [kafka_partition_of(key, 3) for key in KEYS]
+        await observer.admin.alter_topic(library.topic, key_hash="KEY_HASH_CRC32")
+        assert await partitions() == [crc32(key) % 3 for key in KEYS]
+
+    await in_parallel(libraries, scenario)
