@@ -9,11 +9,11 @@ from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.listing import escaped_prefix, scan_names, scan_topics
-from node.store.metadata.listing_pages import Page, searched_name
+from node.store.metadata.listing_pages import Page
 from node.store.metadata.public_rows import subscription_info, topic_info
 from node.store.metadata.shared.model import SharedRows
 from node.store.metadata.topics.model import Subscription, Topic, is_short_name, namespace_of
-from node.store.metadata.topics.names import unescape
+from node.store.metadata.topics.name_search import NameSearch
 from quorumq.v1 import admin_pb2 as pb
 
 _NAMESPACES_MAX = 64  # With more namespaces, one scan of all names replaces a lookup in each.
@@ -45,7 +45,7 @@ class AdminListings:
             )
         await self._access.fresh(Deadline.of(call))
         catalog = self._catalog
-        text = request.name_contains.lower()
+        search = NameSearch(request.name_contains)
         prefix = request.name_prefix
         if not is_short_name(prefix):  # Only the escaped names of other protocols can match.
             prefix = escaped_prefix(prefix)
@@ -55,8 +55,7 @@ class AdminListings:
             its_namespace, _, short_name = name.partition("/")
             if namespace not in (None, its_namespace) or not short_name.startswith(prefix):
                 return False
-            has_text = not text or text in searched_name(name)
-            return has_text and call.may_list(name)
+            return search.matches_stored(name) and call.may_list(name)
 
         def select(name: str) -> Iterator[tuple[str, Topic]]:
             topic = catalog.topic_by_name(name) if is_wanted(name) else None
@@ -98,7 +97,7 @@ class AdminListings:
     ) -> pb.ListSubscriptionsResponse:
         catalog = self._catalog
         deadline = Deadline.of(call)
-        text = request.name_contains.lower()
+        search = NameSearch(request.name_contains)
         only_topic = None
         if request.topic:
             only_topic = await self._access.topic(request.topic, None, deadline)
@@ -112,9 +111,9 @@ class AdminListings:
         def matching(
             topic: Topic, rows: Iterable[Subscription]
         ) -> Iterator[tuple[str, _ListedSubscription]]:
-            topic_has_text = not text or text in searched_name(topic.name)
+            topic_has_text = search.matches_stored(topic.name)
             for row in rows:
-                has_text = topic_has_text or text in (unescape(row.name) or row.name).lower()
+                has_text = topic_has_text or search.matches_stored(row.name)
                 if has_text and not row.is_placeholder and call.may_list(topic.name, row.name):
                     yield f"{topic.name}{_SEPARATOR}{row.name}", (topic, row)
 

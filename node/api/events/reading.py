@@ -31,6 +31,7 @@ from node.store.metadata.events.model import (
 from node.store.metadata.events.names import concerns, queue_resource
 from node.store.metadata.partition_router import full_name
 from node.store.metadata.security.model import MQTT_TOPIC_PREFIX
+from node.store.metadata.topics.name_search import NameSearch
 from node.store.metadata.topics.names import escape
 from quorumq.v1 import events_pb2 as pb
 from quorumq.v1.errors_pb2 import Error
@@ -68,13 +69,14 @@ class EventReader:
         if below is not None:
             first_shown = bisect_left(events, int(below), key=_position)
             del events[first_shown:]
+        search = NameSearch(request.name_contains)
         response = pb.ListEventsResponse()
         async for event in paced(events[::-1]):
             if only_resource is not None:
                 is_within = concerns(event.resource, only_resource)
             else:
                 is_within = request.all_namespaces or event.resource.namespace in ("", namespace)
-            if is_within and _matches(event, request) and _may_see(event, context):
+            if is_within and _matches(event, request, search) and _may_see(event, context):
                 if len(response.events) == size:
                     response.next_page_token = token_of(str(_position(response.events[-1])))
                     break
@@ -148,12 +150,12 @@ def _wanted(
     return None
 
 
-def _matches(event: StoredEvent, request: pb.ListEventsRequest) -> bool:
+def _matches(event: StoredEvent, request: pb.ListEventsRequest, search: NameSearch) -> bool:
     return (
         event.at_ms >= request.since_ms
         and int(request.scope) in (0, event.resource.scope)
         and request.operation.lower() in ("", event.operation.lower())
-        and request.name_contains.lower() in event.resource.name.lower()
+        and search.matches(event.resource.namespace, event.resource.name)
         and (not request.only_deletions or event.deleted)
         and (not request.only_losses or _is_loss(event))
     )

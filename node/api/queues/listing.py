@@ -24,8 +24,9 @@ from node.messaging.queues.service import NamedQueues
 from node.store.metadata import survey
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.listing import NAMES_PER_TURN, key_prefixes, scan_queue_keys
-from node.store.metadata.listing_pages import Page, searched_name
+from node.store.metadata.listing_pages import Page
 from node.store.metadata.topics.model import namespace_of
+from node.store.metadata.topics.name_search import NameSearch
 from node.store.metadata.topics.names import escape, unescape
 from quorumq.v1 import queues_pb2 as pb
 
@@ -52,7 +53,7 @@ class QueueListing:
         self._namespace = namespace
         self._prefixes = [""] if namespace is None else key_prefixes(namespace, request.prefix)
         self._names = set(request.names)
-        self._text = request.name_contains.lower()
+        self._search = NameSearch(request.name_contains)
 
     async def page(self) -> tuple[list[QueueHandle], str]:
         """Returns the queues that the caller may describe, and the token of the next page."""
@@ -168,7 +169,7 @@ class QueueListing:
             return False
         if self._names and name not in self._names:
             return False
-        return not self._text or self._text in searched_name(key) or self._text in name.lower()
+        return self._search.matches(namespace_of(key), name)
 
     def _visible(self, key: str) -> QueueHandle | None:
         queue = self._queues.known(key)

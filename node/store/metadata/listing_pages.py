@@ -17,7 +17,6 @@ from node.base.work.pace import pause_if_due
 from node.store.metadata.listing import Scan
 from node.store.metadata.survey import is_surveyed
 from node.store.metadata.topics.model import Topic
-from node.store.metadata.topics.names import unescape
 from node.store.metadata.topics.tables import TopicTables
 
 T = TypeVar("T")
@@ -45,14 +44,6 @@ def before_bookmark(catalog: TopicTables, mark: int) -> str:
     if topic is None or bookmark(topic) != mark:
         return ""
     return topic.name[:-1] + chr(ord(topic.name[-1]) - 1) + "\x7f"
-
-
-def searched_name(full_name: str) -> str:
-    """Returns the text that `name_contains` searches: the name as the console shows it."""
-    namespace, _, name = full_name.partition("/")
-    if name.endswith(".esc"):
-        name = unescape(name) or name
-    return (name if namespace == "default" else f"{namespace}/{name}").lower()
 
 
 class Page(Generic[R]):

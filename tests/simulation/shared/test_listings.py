@@ -248,3 +248,31 @@ async def test_a_parked_topic_has_no_backlog_series_until_it_is_read(cluster, *,
         patch.setattr(metrics, "READING_S", 0)
         assert "default/a" not in await gauge(readers, "topic_backlog_records")
     assert (await gauge(readers, "topic_backlog_records"))["default/a"] == 1
+
+
+def test_searches_find_the_names_that_the_tools_show():
+    async def scenario(cluster):
+        api = api_of(cluster)
+        namespaces = ["default", ".2Fprod.esc", "shop.2Feu.esc"]
+        for namespace in namespaces:
+            await declare(cluster, "jobs:1", namespace=namespace)
+
+        async def found_in(text):
+            asked = queues_pb2.ListQueuesRequest(all_namespaces=True, name_contains=text)
+            queues = (await api.queues.list_queues(asked, ANYONE)).queues
+            topics = await api.admin.list_topics(pb.ListTopicsRequest(name_contains=text), ANYONE)
+            asked = pb.ListSubscriptionsRequest(name_contains=text)
+            subscriptions = (await api.admin.list_subscriptions(asked, ANYONE)).subscriptions
+            stored = {one.topic for one in queues}
+            assert stored == {one.name for one in topics.topics}
+            assert stored == {one.topic for one in subscriptions}
+            return {one.namespace for one in queues}
+
+        for text in ("shop/eu/jobs:1", "EU/jo", "shop.2Feu.esc/jobs.3A1.esc"):
+            assert await found_in(text) == {"shop.2Feu.esc"}
+        assert await found_in("/prod/") == {".2Fprod.esc"}
+        assert await found_in("default/jobs") == await found_in("//jobs") == {"default"}
+        assert await found_in("jobs:") == set(namespaces)
+        assert await found_in("fault") == await found_in("esc") == set()
+
+    with_api.run(scenario, nodes=1)

@@ -10,6 +10,7 @@ from node.base.rpc.errors import bad_request
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.objects.group_records import active_group
 from node.store.metadata.partition_router import full_name
+from node.store.metadata.topics.name_search import NameSearch, qualified_name
 from quorumq.v1 import connections_pb2 as pb
 
 FILTER_LENGTH_MAX = 1_000
@@ -35,6 +36,7 @@ class Selection:
         self._catalog = catalog
         self._topic = full_name(wanted.topic) if wanted.topic else ""
         self._text = wanted.text.casefold()
+        self._search = NameSearch(wanted.text)
         self._network, self._port = _parsed_address(wanted.address)
         self._hosts: dict[str, bool] = {}  # caches whether each host is within `_network`
         self._names_source = bool(wanted.queue or wanted.topic or wanted.group)
@@ -72,20 +74,27 @@ class Selection:
         wanted = self._wanted
         return (
             wanted.namespace in ("", consumer.namespace)
-            and wanted.queue in ("", consumer.queue)
+            and (not wanted.queue or self._is_of_queue(consumer))
             and wanted.group in ("", consumer.group)
             and wanted.subscription in ("", consumer.subscription)
             and (self._topic in ("", consumer.topic) or self._is_group_of_topic(consumer))
-            and (
-                connection_has_text
-                or self._occurs_in(
-                    consumer.name,
-                    consumer.queue,
-                    consumer.group,
-                    consumer.topic,
-                    consumer.subscription,
-                )
-            )
+            and (connection_has_text or self._consumer_has_text(consumer))
+        )
+
+    def _is_of_queue(self, consumer: ConsumerState) -> bool:
+        """A filter without a namespace may name its queue as NAMESPACE/NAME."""
+        wanted = self._wanted
+        if wanted.queue == consumer.queue:
+            return True
+        qualified = qualified_name(consumer.namespace, consumer.queue)
+        return not wanted.namespace and wanted.queue == qualified
+
+    def _consumer_has_text(self, consumer: ConsumerState) -> bool:
+        stored_names = consumer.topic, consumer.subscription
+        return (
+            self._occurs_in(consumer.name, consumer.queue, consumer.group, *stored_names)
+            or self._search.matches(consumer.namespace, consumer.queue)
+            or any(map(self._search.matches_stored, stored_names))
         )
 
     def _is_group_of_topic(self, consumer: ConsumerState) -> bool:
