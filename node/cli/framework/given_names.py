@@ -20,6 +20,7 @@ from typing import Any, TypeVar
 
 import click
 
+from node.base.rpc.readable_names import readable
 from node.cli.framework import failures
 from node.cli.framework.output import FIND_HASHED_NAME
 from node.cli.framework.session import run
@@ -39,6 +40,8 @@ _SUBSCRIPTIONS = {"subscription": "topic", "unsettled_in": "dead_letter_topic"}
 _CREATED = {("topic", "create"): "name", ("subscription", "create"): "subscription"}
 _NAMESPACE_SLASHES_MAX = 4
 _LOOKUP_S = 5.0
+
+_Exists = Callable[[Client, str], Awaitable[bool]]
 
 
 def accept_given_names(command: click.Command, parent: str = "") -> None:
@@ -60,28 +63,43 @@ def topic_candidates(text: str) -> list[str]:
     parts = text.split("/")
     is_valid = len(parts) <= 2 and all(map(is_short_name, parts))
     candidates = [text] if is_valid else []
-    # The first `count` parts are the namespace. One part is the most likely, and then none.
-    for count in (1, 0, *range(2, _NAMESPACE_SLASHES_MAX + 1)):
-        namespace = "/".join(parts[:count])
-        name = "/".join(parts[count:])
-        if name and (namespace or count == 0):
-            candidates += _stored_names(namespace, name)
+    # The shortest namespace is the most likely, and then none.
+    splits = [(namespace, name) for namespace, name in _splits(text) if name]
+    for namespace, name in (*splits[:1], ("", text), *splits[1:]):
+        candidates += _stored_names(namespace, name)
     return list(dict.fromkeys(candidates)) or [text]
 
 
+def _splits(text: str) -> list[tuple[str, str]]:
+    """Returns each stored namespace that a text may begin with, and the rest of the text."""
+    # A virtual host may begin with a slash, and may contain more.
+    slashes = [index for index, character in enumerate(text) if index and character == "/"]
+    return [
+        (namespace, text[slash + 1 :])
+        for slash in slashes[:_NAMESPACE_SLASHES_MAX]
+        for namespace in _namespace_candidates(text[:slash])
+    ]
+
+
+def _namespace_candidates(text: str) -> list[str]:
+    """A name such as `_x` has two: native clients use it as it is, and AMQP escapes it."""
+    if text == "/":
+        return ["default"]
+    if not is_short_name(text):
+        return list(filter(None, [_escaped(text)]))
+    return [text, _escaped(text) or text] if text.startswith("_") else [text]
+
+
 def _stored_names(namespace: str, name: str) -> list[str]:
-    """Returns how a given name may be stored. An empty namespace is left out of the result."""
+    """Returns how a given name may be stored in a stored namespace, which may be empty."""
     escaped = _escaped(name)
     if not escaped:
         return []
     if not namespace:
         return [escaped]
-    stored_namespace = namespace if is_short_name(namespace) else _escaped(namespace)
-    if not stored_namespace:
-        return []
-    stored = [f"{stored_namespace}/{escaped}"]
+    stored = [f"{namespace}/{escaped}"]
     if is_short_name(name):
-        stored.append(f"{stored_namespace}/{name}")
+        stored.append(f"{namespace}/{name}")
     return stored
 
 
@@ -92,18 +110,29 @@ def subscription_candidates(text: str) -> list[str]:
 
 def acl_pattern(text: str) -> str:
     """Converts a pattern such as NAMESPACE/PREFIX* so that it matches the stored names."""
+    return _pattern_candidates(text)[0]
+
+
+def _pattern_candidates(text: str) -> list[str]:
     wildcard = "**" if text.endswith("**") else "*"
     stem = text.removesuffix(wildcard)
     if "*" in stem:
-        return text
-    slash = stem.find("/", 1)  # A virtual host may begin with a slash.
-    namespace, prefix = ("", stem) if slash < 0 else (stem[:slash], stem[slash + 1 :])
-    if namespace and not is_short_name(namespace):
-        namespace = _escaped(namespace) or namespace
-    if wildcard == "*" and prefix and not is_short_name(prefix):
-        escaped = _escaped(prefix) or ""
-        prefix = escaped.removesuffix(".esc") if escaped.endswith(".esc") else prefix
-    return f"{namespace}/{prefix}{wildcard}" if namespace else prefix + wildcard
+        return [text]
+
+    def stored(prefix: str) -> str:
+        if wildcard == "*" and prefix and not is_short_name(prefix):
+            escaped = _escaped(prefix) or ""
+            prefix = escaped.removesuffix(".esc") if escaped.endswith(".esc") else prefix
+        return prefix + wildcard
+
+    qualified = [f"{namespace}/{stored(prefix)}" for namespace, prefix in _splits(stem)]
+    return qualified or [stored(stem)]
+
+
+def given_pattern(stored: str) -> str:
+    """Reverses `acl_pattern`. A pattern stays as it is if its given form would mean another."""
+    given = readable(stored.removesuffix("*") + ".esc") + "*"
+    return given if acl_pattern(given) == stored else stored
 
 
 class _ResolvingCallback:
@@ -113,6 +142,7 @@ class _ResolvingCallback:
         self._callback = callback
         self._takes_patterns = parent == "acl"
         self._created_parameter = _CREATED.get((parent, name))
+        self._creates_topic = (parent, name) == ("topic", "create")
         self._topic_parameters = (*_TOPICS, "name") if parent == "topic" else _TOPICS
 
     def __call__(self, **given: Any) -> Any:
@@ -143,6 +173,11 @@ class _ResolvingCallback:
     def _resolved(self, given: dict[str, Any]) -> dict[str, Any]:
         """Returns the arguments with stored names. A subscription's topic is resolved first."""
         resolved = dict(given)
+        if isinstance(given.get("namespace"), str) and given["namespace"].startswith("_"):
+            namespaces = _namespace_candidates(given["namespace"])
+            resolved["namespace"] = _first_existing(namespaces, _has_namespace)
+        if self._creates_topic:
+            resolved["name"] = _new_topic(given["name"])
         for key in self._to_resolve(given, self._topic_parameters):
             value = given[key]
             is_single = isinstance(value, str)
@@ -156,9 +191,41 @@ class _ResolvingCallback:
         return resolved
 
     def _topic(self, text: str) -> str:
-        if self._takes_patterns and "*" in text:
-            return acl_pattern(text)
-        return _first_existing(topic_candidates(text), _has_topic)
+        if not self._takes_patterns:
+            return _first_existing(topic_candidates(text), _has_topic)
+        if "*" in text:
+            return _in_known_namespace(text, _pattern_candidates(text))
+        candidates = topic_candidates(text)
+        return _existing(candidates, _has_topic) or _in_known_namespace(text, candidates)
+
+
+def _new_topic(text: str) -> str:
+    """Resolves only the namespace. An escaped one must be in use, so that a typo is refused."""
+    namespace, _, name = text.rpartition("/")
+    candidates = _namespace_candidates(namespace) if namespace else []
+    if candidates in ([], [namespace]):
+        return text
+    found = _look_up(partial(_find_existing, candidates, _has_namespace))
+    return f"{found}/{name}" if found else text
+
+
+def _in_known_namespace(typed: str, candidates: list[str]) -> str:
+    """Chooses the resource of an ACL entry, which need not exist, by the namespaces in use.
+
+    Raises UsageError if several are, because a right in the wrong one would go unnoticed.
+    """
+    by_namespace: dict[str, str] = {}
+    for candidate in candidates:
+        if "/" in candidate:
+            by_namespace.setdefault(candidate.partition("/")[0], candidate)
+
+    async def find(client: Client) -> list[str]:
+        return [one for space, one in by_namespace.items() if await _has_namespace(client, space)]
+
+    known = _look_up(find) if len(by_namespace) > 1 else None
+    if known and len(known) > 1:
+        raise click.UsageError(f"{typed} fits several namespaces; write {' or '.join(known)}")
+    return (known or candidates)[0]
 
 
 def _subscription(topic: str, text: str) -> str:
@@ -182,17 +249,28 @@ def _escaped(name: str) -> str | None:
         return None
 
 
-def _first_existing(candidates: list[str], exists: Callable[[Client, str], Awaitable[bool]]) -> str:
-    """Asks the cluster only if there is a choice. The first candidate is the default."""
+def _first_existing(candidates: list[str], exists: _Exists) -> str:
+    """The first candidate is the default."""
+    return _existing(candidates, exists) or candidates[0]
 
-    async def choose(client: Client) -> str | None:
-        for candidate in candidates:
-            if await exists(client, candidate):
-                return candidate
-        return None
 
-    existing = _look_up(choose) if len(candidates) > 1 else None
-    return existing or candidates[0]
+def _existing(candidates: list[str], exists: _Exists) -> str | None:
+    """Asks the cluster only if there is a choice."""
+    return _look_up(partial(_find_existing, candidates, exists)) if len(candidates) > 1 else None
+
+
+async def _find_existing(candidates: list[str], exists: _Exists, client: Client) -> str | None:
+    for candidate in candidates:
+        if await exists(client, candidate):
+            return candidate
+    return None
+
+
+async def _has_namespace(client: Client, namespace: str) -> bool:
+    # This module is slow to import, and most names do not need it.
+    from node.protocols.definitions.virtual_hosts import list_hosts
+
+    return namespace == "default" or bool(await list_hosts(client.admin, namespace))
 
 
 async def _has_topic(client: Client, topic: str) -> bool:
@@ -234,29 +312,32 @@ def _queue_arguments(
 def resolve_queue(typed: str, namespace: str) -> tuple[str, str]:
     """Returns the namespace and the name of a queue that may be given as NAMESPACE/NAME."""
 
-    async def find(client: Client) -> tuple[str, str] | None:
+    async def find(client: Client) -> list[tuple[str, str]]:
+        found = []
         for space, name in _candidates(typed):
             queues = await client.routing.list_queues(namespace=space, names=[name])
             if any(queue.name == name for queue in queues):
-                return space, name
+                found.append((space, name))
+        if found:
+            return found
         for space, name in _candidates(typed):  # It may have been deleted.
             if await client.admin.list_events(namespace=space, queue=name, limit=1):
-                return space, name
-        return None
+                return [(space, name)]
+        return []
 
     source = click.get_current_context().get_parameter_source("namespace")
     is_ambiguous = source is click.core.ParameterSource.DEFAULT and len(_candidates(typed)) > 1
-    queue_name = _look_up(find) if is_ambiguous else None
-    return queue_name or (namespace, typed)
+    queues = _look_up(find) if is_ambiguous else None
+    if not queues:
+        return namespace, typed
+    if len(queues) > 1 and queues[0] != ("default", typed):
+        raise click.UsageError(f"{typed} fits queues in several namespaces; pass --namespace")
+    return queues[0]
 
 
 def _candidates(typed: str) -> list[tuple[str, str]]:
     """Returns the namespaces and names that the name of a queue or an exchange may stand for."""
-    candidates = [("default", typed)]
-    namespace, _, name = typed.partition("/")
-    if name and is_short_name(namespace):
-        candidates.append((namespace, name))
-    return candidates
+    return [("default", typed), *((space, name) for space, name in _splits(typed) if name)]
 
 
 def _explain(failure: failures.CommandFailed, typed: str, given: dict[str, Any]) -> None:

@@ -35,6 +35,7 @@ from node.cli.nodes.disk_space import discard_waiting_dead_letters, warn_of_held
 from node.cli.resources.effective_settings import EffectiveSettings, describe_with_settings
 from node.cli.resources.list_figures import SIZE_COLUMN, ListFigures, sort_option
 from node.cli.resources.topics import READ_ONLY_COLUMNS, placement_option, warn_if_placed_otherwise
+from node.store.metadata.topics.name_search import qualified_name
 from node.v1.provisioning_pb2 import PlannedCall
 from quorumq import Client, methods
 from quorumq.v1 import queues_pb2 as pb
@@ -312,13 +313,17 @@ def describe(name: str, namespace: str) -> None:
 @option.flag("--dead-letters", help="Discard only the dead letters that wait for a destination.")
 @yes_option
 def purge(name: str, yes: bool, dead_letters: bool, **given: Any) -> None:
-    """Discard the ready and the delayed messages of a queue. Leased ones stay."""
+    """Discard the ready and the delayed messages of a queue. Leased ones stay.
+
+    Without --namespace, NAME may be NAMESPACE/NAME unless the default namespace has such a queue.
+    """
+    given["namespace"], name = resolve_queue(name, given["namespace"])
     if dead_letters:
         purged = _discard_dead_letters(name, given["namespace"], yes=yes)
         current_output().one({"purged_messages": purged})
         return
     request = pb.PurgeQueueRequest(name=name, **given)
-    question = f"Discard the messages of queue {name}?"
+    question = f"Discard the messages of queue {qualified_name(request.namespace, name)}?"
     request.consent = confirm_removal(yes, "purging a queue", question, purge_queue=request)
 
     async def work(client: Client) -> int:
@@ -350,10 +355,14 @@ def _discard_dead_letters(name: str, namespace: str, *, yes: bool) -> int:
 @_force_option
 @yes_option
 def delete(name: str, yes: bool, **given: Any) -> None:
-    """Delete a queue with its messages and bindings."""
+    """Delete a queue with its messages and bindings.
+
+    Without --namespace, NAME may be NAMESPACE/NAME unless the default namespace has such a queue.
+    """
+    given["namespace"], name = resolve_queue(name, given["namespace"])
     request = pb.DeleteQueueRequest(name=name, **given)
     warn_of_deletion(yes, PlannedCall(delete_queue=request))
-    question = f"Delete queue {name} and all its messages?"
+    question = f"Delete queue {qualified_name(request.namespace, name)} and all its messages?"
     request.consent = confirm_removal(yes, "deleting a queue", question, delete_queue=request)
 
     with _suggesting_force():

@@ -26,6 +26,7 @@ from node.cli.framework.impacts import (
     show_dry_run,
 )
 from node.cli.framework.listings import contains_option, limit_option, limited
+from node.cli.framework.namespaces import listed_namespace_option
 from node.cli.framework.numbers import Milliseconds, lifetime_option
 from node.cli.framework.output import as_dict, shown_bytes, shown_name, shown_time, table
 from node.cli.framework.session import change, confirm, current_output, options, run, yes_option
@@ -169,7 +170,7 @@ def warn_if_placed_otherwise(wanted: str | None, is_shared: bool) -> None:
 
 @command.command("list")
 @option.text("--prefix", help="List only names with this prefix.")
-@click.option("--namespace", help="List only this namespace.")
+@listed_namespace_option
 @contains_option
 @limit_option
 @sort_option

@@ -10,7 +10,9 @@ import click
 
 from node.cli.completion import complete_subscription, complete_topic, complete_user
 from node.cli.framework import failures, option
+from node.cli.framework.given_names import given_pattern
 from node.cli.framework.groups import CommandGroup
+from node.cli.framework.namespaces import given_namespace
 from node.cli.framework.output import Output, as_dict
 from node.cli.framework.session import change, current_output, options, run, yes_option
 from node.cli.security.lockout import confirm_lockout, granting_principals
@@ -24,6 +26,15 @@ _COLUMNS = (
     ("subscription", "subscription"),
 )
 
+
+def _plain_namespace(
+    ctx: click.Context, parameter: click.Parameter, text: str | None
+) -> str | None:
+    if "*" in (text or ""):
+        raise click.UsageError("--namespace takes a plain name; give patterns with --topic")
+    return text and given_namespace(ctx, parameter, text)
+
+
 _entry_parameters = options(
     click.argument("principal", shell_complete=complete_user),
     click.argument(
@@ -35,7 +46,7 @@ _entry_parameters = options(
         shell_complete=complete_topic,
         help="A topic, a prefix such as 'shop/orders.*', or '*/*' for all topics.",
     ),
-    click.option("--namespace", help="All topics of this namespace."),
+    click.option("--namespace", callback=_plain_namespace, help="All topics of this namespace."),
     click.option(
         "--subscription",
         shell_complete=complete_subscription,
@@ -148,7 +159,7 @@ def show_entries(output: Output, entries: Iterable[pb.AclEntry]) -> None:
         for row in rows:
             action = row["action"].lower()
             row["action"] = f"deny {action}" if row["deny"] else action
-            row["resource"] = "cluster" if row["cluster"] else row["topic"]
+            row["resource"] = "cluster" if row["cluster"] else given_pattern(row["topic"])
     output.items(rows, _COLUMNS)
 
 
@@ -184,8 +195,6 @@ def _resource(
             if not name or namespace == "" or has_other:
                 text = f"--{kind} takes a pattern, and excludes other resources than --namespace"
                 raise click.UsageError(text)
-            if "/" in (namespace or ""):
-                raise click.UsageError("--namespace takes a plain name")
             topic = f"{kind}:{namespace or 'default'}/{name}"
             namespace = None
     for kind, name in (("consumer-group", consumer_group), ("transactional-id", transactional_id)):
@@ -203,7 +212,5 @@ def _resource(
         )
     if cluster and subscription:
         raise click.UsageError("--subscription needs --topic or --namespace")
-    if namespace is not None and ("/" in namespace or "*" in namespace):
-        raise click.UsageError("--namespace takes a plain name; give patterns with --topic")
     pattern = f"{namespace}/*" if namespace else topic or ""
     return {"topic": pattern, "subscription": subscription or "", "cluster": cluster}

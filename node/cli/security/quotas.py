@@ -9,6 +9,7 @@ import click
 from node.cli.completion import complete_user
 from node.cli.framework import option
 from node.cli.framework.groups import CommandGroup
+from node.cli.framework.namespaces import given_namespace
 from node.cli.framework.numbers import ByteSize
 from node.cli.framework.output import Output, as_dict, shown_bytes
 from node.cli.framework.session import change, current_output, options, run
@@ -34,7 +35,7 @@ _owner_options = options(
         shell_complete=complete_user,
         help="A user, oidc:SUBJECT, ldap:NAME, http:NAME, or '*' for the defaults of all.",
     ),
-    option.text("--namespace", help="A namespace."),
+    click.option("--namespace", callback=given_namespace, help="A namespace."),
 )
 
 
@@ -76,7 +77,7 @@ def command() -> None:
     type=_SIZE,
     help="Stored bytes of a namespace, counting one replica.",
 )
-def set_quota(principal: str, namespace: str, **limits: int | None) -> None:
+def set_quota(principal: str, namespace: str | None, **limits: int | None) -> None:
     """Set limits. Limits that are not given keep their value, and 0 removes a limit."""
     owner = _owner(principal, namespace)
     if all(limit is None for limit in limits.values()):
@@ -89,7 +90,7 @@ def set_quota(principal: str, namespace: str, **limits: int | None) -> None:
 
 @command.command("remove")
 @_owner_options
-def remove(principal: str, namespace: str) -> None:
+def remove(principal: str, namespace: str | None) -> None:
     """Remove all limits of a principal or a namespace."""
     owner = _owner(principal, namespace)
     change(lambda client: client.security.remove_quota(**owner))
@@ -103,10 +104,10 @@ def list_quotas() -> None:
     output.items([_for(output, status.pop("quota") | status) for status in statuses], _COLUMNS)
 
 
-def _owner(principal: str, namespace: str) -> dict[str, str]:
+def _owner(principal: str, namespace: str | None) -> dict[str, str]:
     if bool(principal) == bool(namespace):
         raise click.UsageError("give either --principal or --namespace")
-    return {"principal": principal, "namespace": namespace}
+    return {"principal": principal, "namespace": namespace or ""}
 
 
 def _for(output: Output, row: dict[str, Any]) -> dict[str, Any]:

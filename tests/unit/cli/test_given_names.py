@@ -12,7 +12,12 @@ from hypothesis import strategies as st
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.readable_names import readable
 from node.cli.framework.configs import settings_given
-from node.cli.framework.given_names import acl_pattern, subscription_candidates, topic_candidates
+from node.cli.framework.given_names import (
+    acl_pattern,
+    given_pattern,
+    subscription_candidates,
+    topic_candidates,
+)
 from node.cli.framework.numbers import Milliseconds
 from node.cli.framework.output import Output, shown_field
 from node.store.metadata.topics.names import escape
@@ -37,7 +42,9 @@ def test_a_valid_name_takes_precedence(typed, candidates):
 
 def test_a_slash_may_belong_to_a_queue_or_a_virtual_host():
     assert topic_candidates("default/a/b")[0] == "default/a.2Fb.esc"
-    assert ".2Fprod.esc/a.3Ab.esc" in topic_candidates("/prod/a:b")
+    assert topic_candidates("/prod/a:b")[0] == ".2Fprod.esc/a.3Ab.esc"
+    assert topic_candidates("//jobs")[0] == "default/jobs"
+    assert "shop.2Feu.esc/jobs" in topic_candidates("shop/eu/jobs")
     assert subscription_candidates("a/b") == ["a.2Fb.esc"]
 
 
@@ -52,6 +59,7 @@ def test_a_slash_may_belong_to_a_queue_or_a_virtual_host():
 )
 def test_acl_patterns_are_escaped_only_where_they_must_be(typed, stored):
     assert acl_pattern(typed) == stored
+    assert readable(given_pattern(stored)) == typed
 
 
 @given(st.text(min_size=1, max_size=15).filter(str.isprintable))
