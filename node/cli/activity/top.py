@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections import deque
 from collections.abc import Sequence
 from itertools import count
 from time import monotonic
@@ -29,6 +30,7 @@ _PAUSE_S_MIN = 0.2
 # This many requests precede the first output: one for the topics, and two for each of two samples.
 _REQUESTS = 5
 _WITHOUT_LEADER_S = 2.0  # A node waits this long for a missing leader before it answers.
+_COMMITS_SPAN_S = 30.0  # Streams commit every few seconds, so their rate is a mean over this time.
 _SUMS = ("backlog_records", "leased_records", "oldest_unsettled_ms", "partitions_unknown")
 _COLUMNS = (
     ("topic", "topic"),
@@ -52,6 +54,7 @@ class Sample(NamedTuple):
 
     records: dict[int, int]
     shown: dict[str, Any]
+    is_stream: bool = False
 
 
 Samples = dict[tuple[str, str], Sample]  # By topic and subscription, which is "" for the topic.
@@ -88,7 +91,7 @@ def command(topics: tuple[str, ...], interval_s: float, times: int | None) -> No
         next_topics = topics or await busiest_topics(client)
         next_at = monotonic() + interval_s
         before = await take_samples(client, next_topics, may_be_gone=not topics)
-        before_at = monotonic()
+        history = deque([(monotonic(), before)])
         for refreshes in count(1):
             # Partitions without a leader make sampling last for seconds.
             await asyncio.sleep(max(_PAUSE_S_MIN, next_at - monotonic()))
@@ -98,10 +101,11 @@ def command(topics: tuple[str, ...], interval_s: float, times: int | None) -> No
             next_topics = topics or await busiest_topics(client)
             now = await take_samples(client, list(dict.fromkeys([*shown_topics, *next_topics])))
             now_at = monotonic()
-            rows = _rows(before, now, now_at - before_at)
+            while len(history) > 1 and now_at - history[0][0] > _COMMITS_SPAN_S:
+                history.popleft()
+            rows = rows_of(history, now, now_at)
             show([row for row in rows if row["topic"] in shown_topics])
-            before = now
-            before_at = now_at
+            history.append((now_at, now))
             if refreshes == times:
                 break
 
@@ -185,12 +189,19 @@ def _subscription(described: pb.DescribeSubscriptionResponse) -> Sample:
         if not (row.HasField("error") or row.has_no_offset)
     }
     sums = summed(described)
-    return Sample(settled, {name: sums[name] for name in _SUMS})
+    is_stream = described.subscription.config.kind == pb.SUBSCRIPTION_KIND_STREAM
+    return Sample(settled, {name: sums[name] for name in _SUMS}, is_stream)
 
 
-def _rows(before: Samples, now: Samples, seconds: float) -> list[dict[str, Any]]:
+def rows_of(
+    history: Sequence[tuple[float, Samples]], now: Samples, now_at: float
+) -> list[dict[str, Any]]:
     """Returns the table's rows: the busiest topic first, each followed by its subscriptions."""
-    rates = {key: _rate(before.get(key), sample, seconds) for key, sample in now.items()}
+    rates = {}
+    for key, sample in now.items():
+        earlier = [(at, samples) for at, samples in history if key in samples] or history
+        before_at, before = earlier[0] if sample.is_stream else history[-1]
+        rates[key] = _rate(before.get(key), sample, now_at - before_at)
 
     def order(key: tuple[str, str]) -> tuple[int, str, str]:
         topic, subscription = key

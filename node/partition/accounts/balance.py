@@ -65,9 +65,8 @@ def balance_of(machine: Partition, subscription_id: str) -> Balance | None:
     else:  # a stream subscription
         position = stable_position(machine, subscription_id)
         acknowledged += machine.count_records(account.counted_below, position)
-        waiting = machine.count_records(position, machine.shared_end)
-        # The records from `shared_end` on are addressed to single queues.
-        filtered += machine.count_records(max(position, machine.shared_end))
+        waiting = stream_backlog(machine, position)
+        filtered += machine.count_records(position) - waiting  # These are addressed to queues.
         in_flight = 0
     return Balance(
         since_ms=account.since_ms,
@@ -83,6 +82,17 @@ def balance_of(machine: Partition, subscription_id: str) -> Balance | None:
         kept_letters=kept_letters,
         wait_reason=wait_reason,
     )
+
+
+def stream_backlog(machine: Partition, position: int) -> int:
+    """Counts the records from a stream's position on, without the latest range that was redriven
+    to a queue. The machine does not remember earlier such ranges."""
+    returned = machine.redrives.last_returned
+    records = machine.count_records(position)
+    if position < returned.stop:
+        end = min(returned.stop, machine.stable_offset)
+        records -= machine.count_records(max(position, returned.start), end)
+    return records
 
 
 def in_flight_records(machine: Partition, queue: Queue) -> int:

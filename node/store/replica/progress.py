@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from node.base.accounts import account_message
-from node.partition.accounts.balance import balance_of
+from node.partition.accounts.balance import balance_of, stream_backlog
 from node.partition.machine import PartitionMachine
 from node.partition.queues.queue import Queue
 from node.store.replica.due_times import oldest_due_ms
@@ -59,7 +59,7 @@ def read_progress(machine: PartitionMachine, subscription_id: str) -> Progress:
         position = stream_position(machine, subscription_id)
         if lacks_offset(machine, subscription_id):
             return Progress(position, None, 0, has_no_offset=True)
-        backlog = machine.count_records(position, machine.shared_end)
+        backlog = stream_backlog(machine, position)
         # Without a backlog, any later records were redriven to another subscription.
         return Progress(position, machine.live_offset(position) if backlog else None, backlog)
     floor = queue.settled.floor

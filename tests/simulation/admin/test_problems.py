@@ -91,11 +91,12 @@ async def test_a_redrive_adds_nothing_to_the_backlog_of_another_subscription(s, 
     for _ in range(batches - 1):
         await s.client.send("jobs", b"value")
     await s.redrive()
+    await s.client.send("jobs", b"later")
     await asyncio.sleep(1)
     for name in ("q", "other", "stream"):
         partition = await progress(s, name)
-        assert partition.backlog_records == partition.account.waiting == 49 + batches, name
-    assert await s.admin.purge("jobs", "other") == 49 + batches
+        assert partition.backlog_records == partition.account.waiting == 50 + batches, name
+    assert await s.admin.purge("jobs", "other") == 50 + batches
 
 
 @shop(partitions=2)

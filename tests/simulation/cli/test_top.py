@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from node.cli.activity.top import take_samples
+from node.cli.activity.top import Sample, rows_of, take_samples
 from tests.conformance.delivery_backends import DeliveryBackend, with_backend
 
 
@@ -34,3 +34,14 @@ async def test_a_consumer_that_hangs_settles_nothing(backend: DeliveryBackend) -
                 await asyncio.sleep(0.1)
             assert settled == [dict.fromkeys(range(3), 0)] * 20
             await producing
+
+
+def test_a_stream_has_a_rate_between_its_commits():
+    def samples(settled):
+        return {
+            ("t", "queue"): Sample({0: settled}, {}),
+            ("t", "stream"): Sample({0: settled}, {}, is_stream=True),
+        }
+
+    rows = rows_of([(0, samples(0)), (8, samples(2_000))], samples(2_000), 10)
+    assert [row["settled_per_s"] for row in rows] == [0, 200]
