@@ -23,6 +23,8 @@ async def test_tombstones_and_copies_reach_the_partitions_of_their_keys(cluster,
     assert {record["key_hash"] for record in saved} == {"murmur2"}
 
     http = HttpCaller(cluster.nodes[1])
+    page = (await http.get(f"topics/{topic}/records")).body["records"]
+    assert {record["key_hash"] for record in page} == {"murmur2"}
     tombstones = [{"key": key, "value": None} for key in KEYS]
     results = (await http.call(f"topics/{topic}/records", records=tombstones))["results"]
     assert [result["partition"] for result in results] == JAVA

@@ -32,10 +32,11 @@ from node.store.metadata.survey import surveyed_topics
 from node.store.metadata.topics.kafka_configs import kafka_configs_of
 from node.store.metadata.topics.model import Topic
 from node.v1 import definitions_pb2 as own
-from quorumq.v1.admin_pb2 import KEY_HASH_UNKNOWN, KeyHash
+from quorumq.v1.admin_pb2 import KEY_HASH_UNKNOWN, KEY_HASH_UNSPECIFIED, KeyHash
 
 __all__ = ["DefinitionsApi", "LocalStorage", "kafka_configs_of"]
 
+_READERS_WAIT_S = 3.0  # for unavailable partitions, from which they have read nothing
 _CONFIGURE_TOPIC = AccessRule(Action.ALTER_CONFIGS, "name")
 
 
@@ -64,6 +65,11 @@ class DefinitionsApi:
         self.reassign_replicas = change(
             "ReassignReplicas", service.placement.reassign_replicas, ALTER_CLUSTER
         )
+
+    async def fitting_key_hash(self, topic: str, context: RequestContext) -> KeyHash:
+        """Is like `choose_key_hash` for a reader, and so may return KEY_HASH_UNKNOWN."""
+        deadline = Deadline(min(_READERS_WAIT_S, Deadline.of(context).left_s()))
+        return await self._stored_keys.choose_hash(topic, KEY_HASH_UNSPECIFIED, deadline)
 
     async def choose_key_hash(
         self, source: KeyHash, context: RequestContext, topic: str

@@ -55,7 +55,6 @@ from node.delivery.dead_letters.selection import (
     selected_offsets,
     takes_any_record,
 )
-from node.delivery.dead_letters.targets import has_owned, partition_of_key
 from node.log.dependencies import depend_on, depend_on_sender
 from node.partition.commands import (
     ADDRESSED,
@@ -74,6 +73,7 @@ from node.store.metadata.partition_router import PartitionRouter, propose
 from node.store.metadata.policies.exemptions import is_mqtt_queue
 from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.policies.topics import effective_settings
+from node.store.metadata.topics.key_hashes import has_owned, partition_of_key
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.store.metadata.topics.subscription_settings import QueueRules
 from node.store.metadata.topics.topic_settings import settings_of

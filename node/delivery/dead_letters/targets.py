@@ -21,8 +21,6 @@ from node.store.metadata.routing.model import (
     StoredExchange,
 )
 from node.store.metadata.subscription_names import named_subscription
-from node.store.metadata.topics.key_hashes import has_owned as has_owned
-from node.store.metadata.topics.key_hashes import partition_of_key as partition_of_key
 from node.store.metadata.topics.model import (
     Subscription,
     SubscriptionKind,

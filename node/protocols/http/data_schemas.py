@@ -69,6 +69,9 @@ _CONTENT = {
     "subject": described(TEXT, "The routing key for subscription filters."),
     "priority": described(integer_schema(0, 255), f"Up to {PRIORITY_MAX} without protocol data."),
     "protocol_data_base64": described(BASE64, "What only the sender's protocol can show."),
+    "key_hash": described(
+        {"enum": list(KEY_HASHES)}, "The hash of the topic that it was read from."
+    ),
     "dedup_id": described(TEXT, "A second record with this id is not stored in the partition."),
     "timestamp_ms": described(_TIME, "When the record was created. Default: its append time."),
     "deliver_at_ms": described(COUNT, "Queues do not deliver the record before this time."),
@@ -85,7 +88,6 @@ DATA_SCHEMAS: dict[str, JsonObject] = {
         headers=_NEW_HEADERS,
         delay_ms=described(COUNT, "Replaces `deliver_at_ms`, counting from the append."),
         ttl_ms=described(COUNT, "Replaces `expires_at_ms`, counting from the append."),
-        key_hash=described({"enum": list(KEY_HASHES)}, "The hash of a copied record's topic."),
         **{name: {"description": "Ignored."} for name in record_format.ASSIGNED_FIELDS},
     )
     | {"anyOf": [{"required": ["value"]}, {"required": ["value_base64"]}]},

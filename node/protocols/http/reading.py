@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -17,6 +18,7 @@ from node.api.broker import BrokerApi
 from node.api.context import RequestContext
 from node.api.records import decode_delivery
 from node.base.filters.cel import FilterError, RecordFilter, search_filter
+from node.base.key_hash_text import KEY_HASH_NAMES
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.work.steps import completed
 from node.protocols.http import json_input
@@ -155,6 +157,7 @@ class _RecordPage:
     held_back: list[int] = field(default_factory=list)  # An open transaction follows the end.
     deliveries: list[wire.Delivery] = field(default_factory=list)
     errors: list[tuple[int, errors_pb2.Error]] = field(default_factory=list)
+    key_hash: admin_pb2.KeyHash = admin_pb2.KEY_HASH_QUORUMQ
 
     def unfinished(self) -> list[Span]:
         spans = (
@@ -190,8 +193,13 @@ class _RecordPage:
         return search
 
     def render(self, query: PageQuery) -> JsonObject:
+        found = self._records(query)
+        if self.key_hash != admin_pb2.KEY_HASH_QUORUMQ:  # A copy of the records needs it.
+            for record in found["records"]:
+                if record.get("key", "") is not None:
+                    record["key_hash"] = KEY_HASH_NAMES[self.key_hash]
         return {
-            **self._records(query),
+            **found,
             "next_offsets": {str(number): at for number, at in sorted(self.next_offsets.items())},
             "more": bool(self.unfinished()),
             "errors": [{"partition": at, "error": to_json(error)} for at, error in self.errors],
@@ -226,6 +234,10 @@ async def _read(api: BrokerApi, exchange: Exchange) -> JsonReply:
         )
         for response in await MergedRead(api, context, request).page(spans):
             page.add(response)
+    if page.deliveries:
+        # This fails only if no available partition has a key, and so neither has the page.
+        with suppress(RequestRefused):
+            page.key_hash = await api.admin.definitions.fitting_key_hash(topic, context)
     size = sum(len(delivery.batch) for delivery in page.deliveries)
     if query.filter is not None:
         size = max(size, _FILTERING_BYTES)
