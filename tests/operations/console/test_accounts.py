@@ -102,7 +102,7 @@ async def test_a_full_disk_names_the_queue_to_purge(cluster, console, client):
     cluster.nodes[1].settings["disk_free_bytes_min"] = 1 << 50
     await cluster.restart(1)
     await console.open("")
-    await console.shows("Node 1 rejects records because its disk is full")
+    await console.shows("Node 1 refuses records: its disk has")
     await console.shows("abandoned holds 512 KiB")
     await console.shows("mqtt.retained holds 256 KiB. It has the retained MQTT messages")
     await console.photograph("full-disk")

@@ -16,7 +16,7 @@ async def test_fragile_topics_and_an_emptied_node(
 ) -> None:
     await client.admin.create_topic("pair", replication_factor=2)
     await console.open("")
-    await console.shows("pair cannot survive the failure of a node")
+    await console.shows("cannot survive the failure of a node: default/pair")
     await client.admin.create_topic("triple")
     await client.admin.drain_node(3)
     await console.shows("The drain of node 3 waits")
@@ -25,5 +25,5 @@ async def test_fragile_topics_and_an_emptied_node(
     cluster.kill(3)
     cluster.wipe(3)
     cluster.nodes[3].start()
-    await console.shows("Node 3 has an empty data directory")
+    await console.shows("An empty node waits to rejoin")
     await console.photograph("cluster-problems")

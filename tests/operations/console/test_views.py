@@ -17,7 +17,7 @@ TIMEOUT = "ConnectTimeout: smtp.example.com:587 did not answer within 10 s"
 GROUP = "source=default/invoices&subscription=workers&reason=KeyError: 'vat_id'"
 # Maps a name to a route and to text that appears only once the view has its data.
 VIEWS = {
-    "overview": ("", "analytics on orders has no consumers"),
+    "overview": ("", "analytics of orders has no consumers"),
     "charts": ("charts", "Event loop delay"),
     "topics": ("topics", "Healthy"),
     "topic": ("topics/orders", "No consumers"),

@@ -9,6 +9,7 @@ import { notice } from "./states.js";
 /** @typedef {(value: number | null | undefined) => string} Format */
 
 export const UNKNOWN = "Unknown";
+export const NO_OFFSET = "No committed offset";
 
 /** @param {Sums | undefined} sums Where the value comes from.
  * @param {number | undefined} value
@@ -19,13 +20,25 @@ export function figure(sums, value, format = count) {
   return value ? `≥ ${format(value)}` : UNKNOWN;
 }
 
+/** Returns nothing for a Kafka group that has not committed yet.
+ * @param {Api.SubscriptionStatistics} it */
+export function backlogOf(it) {
+  return it.has_no_offsets ? undefined : it.backlog_records;
+}
+
+/** Shows the backlog of a Kafka group.
+ * @param {Api.ConsumerGroupInfo} group */
+export function groupBacklog(group) {
+  return group.has_no_offsets ? NO_OFFSET : countOrUnknown(group.lag_records);
+}
+
 /** Returns a notice if the statistics leave out partitions although they have a leader.
  * @param {Api.StatisticsTotals | undefined} totals */
 export function omissionNotice(totals) {
   if (!totals || totals.unreported_partitions <= totals.leaderless_partitions) return undefined;
   return notice(
     "info",
-    "This page does not cover all topics. Above 10,000 shared queues and streams, look one up by name to see its figures.",
+    "This page does not cover all topics. After a restart, the nodes need a moment to read them. Above 10,000 shared queues and streams, look one up by name to see its figures.",
   );
 }
 

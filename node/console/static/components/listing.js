@@ -1,13 +1,14 @@
 // Loads a list of topics, subscriptions or queues of any length. The browser filters and pages a
 // short one, and the node a long one.
 
+import { admin } from "../lib/api.js";
 import { count, plural } from "../lib/format.js";
 import { STATISTICS_MAX } from "../lib/listing.js";
-import { SLOW_MS, useQuery } from "../lib/query.js";
+import { NORMAL_MS, SLOW_MS, useQuery } from "../lib/query.js";
 import { setParams, useRoute } from "../lib/router.js";
 import { html, useState } from "../lib/ui.js";
 import { segmented } from "./page.js";
-import { empty, loaded } from "./states.js";
+import { empty, loaded, notice } from "./states.js";
 import { useTokenPage } from "./token-pages.js";
 
 /** @import { Content } from "../lib/ui.js" */
@@ -51,6 +52,13 @@ export function useListing(noun, fetchPage) {
   const inputs = isLong ? [filter, order, paging.page_token] : [];
   const query = useQuery(inputs, isLong ? loadPage : loadAll, SLOW_MS);
   const rows = query.data?.rows ?? [];
+  // A ranked page may lack the entries whose figures are unknown, so its rows cannot tell.
+  const leaderless = useQuery(
+    isLong && order !== "name" ? [order] : null,
+    async (signal) =>
+      (await admin("GetStatistics", { max_items: 1 }, signal)).totals.leaderless_partitions,
+    NORMAL_MS,
+  ).data;
 
   /** @param {{currentTarget: HTMLInputElement}} event */
   const onInput = (event) => setParams({ q: event.currentTarget.value, after: "" });
@@ -64,6 +72,9 @@ export function useListing(noun, fetchPage) {
         <input type="search" placeholder="Search" aria-label="Search ${noun}s" value=${filter} onInput=${onInput} />
         ${segmented("Order", ORDERS, order, (next) => setParams({ by: next, after: "" }))}
       </div>`,
+      leaderless
+        ? notice("warning", "The order may be wrong, because some partitions have no leader.")
+        : undefined,
       loaded(state, (page) => [
         rows.length || !filter ? table() : empty("search", "Nothing matches the search"),
         controls(page),

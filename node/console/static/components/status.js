@@ -1,26 +1,34 @@
 // Summarizes the state of a node, topic, subscription or operation in a badge.
 
 import { count, enumLabel, NONE, size } from "../lib/format.js";
-import { DISK_FREE_SHARE_MIN, isMqttSession, isWorkerDown, MQTT_MAPPING } from "../lib/problems.js";
 import { badge, bar } from "./page.js";
 
 const RECENT_REMOVAL_MS = 24 * 3_600_000;
 
+/** The badges for kinds of problem, the most important first.
+ * @type {[kind: string, tone: import("./page.js").Tone, label: string][]} */
+const NODE_BADGES = [
+  ["node_down", "critical", "Down"],
+  ["node_unreachable", "critical", "Unreachable"],
+  ["foreign_node", "critical", "Unreachable"],
+  ["empty_node", "critical", "Unreachable"],
+  ["disk_full", "critical", "Disk full"],
+  ["worker_down", "critical", "Worker down"],
+  ["memory_alarm", "warning", "Low memory"],
+];
+
 /** @param {Api.NodeInfo} node
- * @param {import("../lib/statistics.js").Sample} [sample] */
-export function nodeStatus(node, sample) {
-  const silent = sample?.unreachable_nodes.some((it) => it.node_id === node.node_id);
-  if (node.state === "NODE_STATE_DEAD") return badge("critical", "Down");
-  if (node.connection_trouble || silent) return badge("critical", "Unreachable");
-  if (node.disk_full) return badge("critical", "Disk full");
-  if (node.workers.some(isWorkerDown)) return badge("critical", "Worker down");
-  if (node.memory_alarm) return badge("warning", "Low memory");
+ * @param {unknown} [_sample] */
+export function nodeStatus(node, _sample) {
+  const found = NODE_BADGES.find(([kind]) => node.problem_kinds.includes(kind));
+  if (found) return badge(found[1], found[2]);
   return badge(node.state === "NODE_STATE_ACTIVE" ? "good" : "info", enumLabel(node.state));
 }
 
 /** @param {Api.WorkerInfo} worker */
 export function workerStatus(worker) {
-  if (isWorkerDown(worker)) return badge("critical", "Down");
+  if (worker.state === "NODE_STATE_DEAD" || worker.connection_trouble)
+    return badge("critical", "Down");
   if (worker.is_retiring) return badge("info", "Retiring");
   return badge(worker.state === "NODE_STATE_ACTIVE" ? "good" : "info", enumLabel(worker.state));
 }
@@ -36,9 +44,10 @@ export function encryptionStatus({ encryption, disk_total_bytes: hasAnswered }) 
 }
 
 /** @param {Api.NodeInfo} node */
-export function diskBar({ disk_free_bytes: free, disk_total_bytes: total, disk_full }) {
+export function diskBar({ disk_free_bytes: free, disk_total_bytes: total, problem_kinds }) {
   if (!total) return NONE;
-  const tone = disk_full ? "critical" : free < DISK_FREE_SHARE_MIN * total ? "warning" : "info";
+  const isShort = problem_kinds.includes("disk_low") || problem_kinds.includes("disk_filling");
+  const tone = problem_kinds.includes("disk_full") ? "critical" : isShort ? "warning" : "info";
   return bar("Disk space used", 1 - free / total, `${size(free)} free`, tone);
 }
 
@@ -65,14 +74,18 @@ function activityStatus(it) {
   if (it.is_unknown) return badge("neutral", "Not reported");
   if (it.is_partial) return badge("neutral", "Partly reported");
   if (it.is_read_only) return badge("neutral", "Copy");
-  if (it.dead_letter_wait_reason) return badge("warning", "Dead letters wait");
-  if (it.failing_records) return badge("warning", `${count(it.failing_records)} failing`);
-  if (it.consumers || it.name === MQTT_MAPPING) return badge("good", "Active");
-  const isNeeded = it.backlog_records > it.delayed_records;
-  if (isMqttSession(it)) return badge(isNeeded ? "warning" : "neutral", "Offline");
+  /** @param {string} kind */
+  const has = (kind) => it.problem_kinds.includes(kind);
+  if (has("dead_letters_wait") || it.dead_letter_wait_reason)
+    return badge("warning", "Dead letters wait");
+  if (has("failing_records")) return badge("warning", `${count(it.failing_records)} failing`);
+  if (has("consumers_behind") || has("backlog_grows")) return badge("warning", "Behind");
+  if (it.consumers || it.known_as === "MQTT mapping") return badge("good", "Active");
+  if (it.known_as === "MQTT session")
+    return badge(has("no_consumers") ? "warning" : "neutral", "Offline");
   if (it.polled_partitions) return badge("good", "Polled");
-  if (isNeeded && it.is_dead_letter_queue) return badge("warning", "Dead letters");
-  return isNeeded ? badge("warning", "No consumers") : badge("neutral", "Idle");
+  if (it.is_dead_letter_queue && it.backlog_records) return badge("warning", "Dead letters");
+  return has("no_consumers") ? badge("warning", "No consumers") : badge("neutral", "Idle");
 }
 
 /** @param {Api.ConsumerGroupInfo} group */

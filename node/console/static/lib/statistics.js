@@ -11,6 +11,7 @@ import { FAST_MS, useQuery } from "./query.js";
 
 const HISTORY_MS = 15 * 60_000;
 export const GAP_MS = 40_000;
+const RECENT_MS = 30_000;
 const SCOPES_MAX = 4;
 
 /** The samples of the cluster, under the empty name, and of recently viewed topics.
@@ -68,6 +69,15 @@ export function total(name) {
  * @param {Measure} measure */
 export function current(samples, measure) {
   return measure(latest(samples), samples.at(-2));
+}
+
+/** Applies a measure to the last half minute. It suits the rate of commits, which come in bursts.
+ * @param {Sample[]} samples
+ * @param {Measure} measure */
+export function recent(samples, measure) {
+  const now = latest(samples);
+  const before = samples.find((it) => it !== now && now.at - it.at <= RECENT_MS);
+  return measure(now, before) ?? current(samples, measure);
 }
 
 /** Pairs the two readings of each node that neither restarted nor lost a worker between them.

@@ -2,7 +2,7 @@
 
 import { deleteGroup } from "../actions/groups.js";
 import { seekGroup } from "../actions/seek.js";
-import { countOrUnknown } from "../components/figures.js";
+import { countOrUnknown, groupBacklog, NO_OFFSET } from "../components/figures.js";
 import { button, card, code, link, Page, tiles } from "../components/page.js";
 import { empty, loaded, notice } from "../components/states.js";
 import { groupStatus } from "../components/status.js";
@@ -38,7 +38,7 @@ export function Group({ name }) {
         { label: "Type", value: described.group.type || "classic" },
         {
           label: "Backlog",
-          value: countOrUnknown(described.group.lag_records),
+          value: groupBacklog(described.group),
           note: described.group.type === "share" ? "Including leased records" : undefined,
         },
         { label: "Members", value: countOrUnknown(described.group.member_count) },
@@ -86,6 +86,14 @@ function partitions({ group, members, topics }) {
    * @param {(it: Row) => number} read */
   const known = (label, read) =>
     numeric(label, (/** @type {Row} */ it) => (it.error ? undefined : read(it)), countOrUnknown);
+  /** @param {string} label
+   * @param {(it: Row) => number} read
+   * @param {string} absent The text for a partition without a committed offset.
+   * @returns {import("../components/table.js").Column<Row>} */
+  const committed = (label, read, absent) => {
+    const column = known(label, read);
+    return { ...column, cell: (it) => (it.has_no_offset ? absent : column.cell(it)) };
+  };
   /** @param {Row} it */
   const recordsHref = ({ topic, partition, ack_floor: at }) =>
     topicHref(topic, "records", { partition, start: "offset", at });
@@ -119,8 +127,8 @@ function partitions({ group, members, topics }) {
           sort: (it) => it.topic,
         },
         numeric("Partition", (it) => it.partition),
-        known("Backlog", (it) => it.backlog_records),
-        known(isShared ? "Start" : "Position", (it) => it.ack_floor),
+        committed("Backlog", (it) => it.backlog_records, NONE),
+        committed(isShared ? "Start" : "Position", (it) => it.ack_floor, NO_OFFSET),
         known("Removed", (it) => it.account?.removed ?? 0),
         known("End", (it) => it.next_offset),
         numeric("Oldest unsettled", (it) => it.oldest_unsettled_ms || undefined, duration),

@@ -1,6 +1,6 @@
 // Lists Kafka consumer groups. The node filters and pages them, since there may be 10,000.
 
-import { countOrUnknown } from "../components/figures.js";
+import { countOrUnknown, groupBacklog } from "../components/figures.js";
 import { card, link, Page } from "../components/page.js";
 import { QueryForm } from "../components/query-form.js";
 import { empty, loaded } from "../components/states.js";
@@ -16,7 +16,10 @@ import { html } from "../lib/ui.js";
 /** @type {import("../components/table.js").Column<Api.ConsumerGroupInfo>[]} */
 const COLUMNS = [
   { label: "Group", kind: "wide", cell: (it) => link(groupHref(it.name), it.name) },
-  numeric("Backlog", (it) => it.lag_records, countOrUnknown),
+  {
+    ...numeric("Backlog", (/** @type {Api.ConsumerGroupInfo} */ it) => it.lag_records),
+    cell: groupBacklog,
+  },
   { label: "State", cell: groupStatus },
   numeric("Members", (it) => it.member_count, countOrUnknown),
   { label: "Type", cell: (it) => it.type || "classic" },

@@ -1,6 +1,7 @@
 // Lists the mirrors, and shows one of them with its problems and parts.
 
 import { mirrorActions } from "../actions/mirrors.js";
+import { UNKNOWN } from "../components/figures.js";
 import { badge, card, code, facts, link, Page, tiles, when } from "../components/page.js";
 import { empty, loaded, notice } from "../components/states.js";
 import { numeric, table } from "../components/table.js";
@@ -15,7 +16,6 @@ import {
   plural,
   timestamp,
 } from "../lib/format.js";
-import { MIRROR_LAG_MS_MAX } from "../lib/problems.js";
 import { FAST_MS, useQuery } from "../lib/query.js";
 import { href } from "../lib/router.js";
 import { html } from "../lib/ui.js";
@@ -25,18 +25,35 @@ const COPYING = ["MIRROR_STATE_RUNNING", "MIRROR_STATE_PAUSED", "MIRROR_STATE_DR
 /** @param {Api.Mirror} it */
 const hasLag = (it) => COPYING.includes(it.state);
 
+/** While the source is not asked, a figure is a lower bound, and 0 says nothing.
+ * @param {Api.Mirror} it
+ * @param {number} value
+ * @param {(value: number) => string} format */
+function lag(it, value, format) {
+  if (!it.is_lag_unknown) return format(value);
+  return value ? `≥ ${format(value)}` : UNKNOWN;
+}
+
+/** @param {string} label
+ * @param {(it: Api.Mirror) => number} read
+ * @param {(value: number) => string} format
+ * @returns {import("../components/table.js").Column<Api.Mirror>} */
+function lagColumn(label, read, format) {
+  return { ...numeric(label, read), cell: (it) => (hasLag(it) ? lag(it, read(it), format) : NONE) };
+}
+
 /** @param {Api.MirrorPart} it */
 const isShared = (it) => it.subject.startsWith("shared group ");
 
 /** @param {Api.Mirror} it */
-function stateBadge({ state, problems, is_copying, lag_ms }) {
+function stateBadge({ state, problems, is_copying, verdict }) {
   if (state !== "MIRROR_STATE_RUNNING") {
     const isHalted = state === "MIRROR_STATE_PAUSED" || state === "MIRROR_STATE_HANDED_OVER";
     return badge(isHalted ? "warning" : "info", enumLabel(state));
   }
   if (problems.length) return badge("critical", "Stopped");
   if (is_copying) return badge("info", "Copying");
-  return lag_ms > MIRROR_LAG_MS_MAX ? badge("warning", "Behind") : badge("good", "Running");
+  return verdict?.kind === "mirror_behind" ? badge("warning", "Behind") : badge("good", "Running");
 }
 
 /** @type {import("../components/table.js").Column<Api.Mirror>[]} */
@@ -49,8 +66,8 @@ const COLUMNS = [
   { label: "Source", kind: "wide", cell: (it) => it.config.source || "This cluster" },
   { label: "State", cell: stateBadge },
   numeric("Topics", (it) => (hasLag(it) ? it.topics : undefined)),
-  numeric("Lag", (it) => (hasLag(it) ? it.lag_records : undefined)),
-  numeric("Behind", (it) => (hasLag(it) ? it.lag_ms : undefined), duration),
+  lagColumn("Lag", (it) => it.lag_records, count),
+  lagColumn("Behind", (it) => it.lag_ms, duration),
   numeric("Problems", (it) => it.problems.length),
 ];
 
@@ -90,8 +107,8 @@ export function Mirror({ name }) {
       notes("info", it.notices),
       hasLag(it) &&
         tiles([
-          { label: "Lag", value: count(it.lag_records), note: "changes" },
-          { label: "Behind", value: duration(it.lag_ms) },
+          { label: "Lag", value: lag(it, it.lag_records, count), note: "changes" },
+          { label: "Behind", value: lag(it, it.lag_ms, duration) },
           { label: "Read-only topics", value: count(it.topics) },
         ]),
       card("", settings(it)),

@@ -11,12 +11,14 @@ import { useTokenPage } from "../components/token-pages.js";
 import { listAll, mqtt } from "../lib/api.js";
 import { fromBase64 } from "../lib/bytes.js";
 import { count, NONE, plural, shortName, size } from "../lib/format.js";
-import { MQTT_MAPPING } from "../lib/problems.js";
 import { SLOW_MS, useQuery } from "../lib/query.js";
 import { href, queueHref, subscriptionHref, topicHref, useRoute } from "../lib/router.js";
 import { can } from "../lib/session.js";
 import { html } from "../lib/ui.js";
 import { eventsOf } from "./events.js";
+
+// The broker itself reads the subscription of this name.
+const MQTT_MAPPING = "mqtt-mapping";
 
 /** @template T
  * @typedef {import("../components/table.js").Column<T>} Column */

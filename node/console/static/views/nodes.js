@@ -8,7 +8,7 @@ import { useCluster } from "../lib/cluster.js";
 import { count, NONE, rate } from "../lib/format.js";
 import { href } from "../lib/router.js";
 import { can } from "../lib/session.js";
-import { counterRate, current, latest, useSamples } from "../lib/statistics.js";
+import { counterRate, current, useSamples } from "../lib/statistics.js";
 import { html } from "../lib/ui.js";
 
 export const NEEDS_CLUSTER = "Viewing nodes needs the right to describe the cluster.";
@@ -41,7 +41,8 @@ export function Nodes() {
         {
           label: "Under-replicated",
           value: count(counts.under_replicated_partitions),
-          tone: counts.under_replicated_partitions > 0 && "warning",
+          note: counts.internal_partitions ? "including internal ones" : undefined,
+          tone: counts.under_replicated_partitions > 0 && "critical",
         },
         {
           label: "Without a leader",
@@ -64,7 +65,7 @@ export function Nodes() {
             {
               label: "Status",
               cell: (node) => [
-                nodeStatus(node, samples && latest(samples)),
+                nodeStatus(node),
                 node.node_id === controller?.node_id && badge("info", "Controller"),
                 node.leads_last && badge("info", "Leads last"),
               ],

@@ -1,17 +1,16 @@
 import { createTopic } from "../actions/topics.js";
 import { clusterCharts } from "../components/cluster-charts.js";
-import { figure, figureColumn, omissionNotice } from "../components/figures.js";
+import { backlogOf, figure, figureColumn, omissionNotice } from "../components/figures.js";
 import { overTime } from "../components/history.js";
 import { usageColumns } from "../components/node-usage.js";
 import { badge, button, card, link, Page, tiles } from "../components/page.js";
-import { problemList } from "../components/problem-list.js";
+import { problemList, worstTone } from "../components/problems.js";
 import { empty, loaded, notice } from "../components/states.js";
 import { diskBar, nodeStatus, subscriptionStatus } from "../components/status.js";
 import { table } from "../components/table.js";
 import { reachable } from "../lib/api.js";
 import { useCluster, useMirrors, useOperations } from "../lib/cluster.js";
 import { duration, plural, rate, size, subscriptionLabel } from "../lib/format.js";
-import { problemsOf } from "../lib/problems.js";
 import { SLOW_MS } from "../lib/query.js";
 import { href, subscriptionHref } from "../lib/router.js";
 import { can } from "../lib/session.js";
@@ -21,6 +20,7 @@ import {
   isPartial,
   latest,
   quantile,
+  recent,
   useSamples,
 } from "../lib/statistics.js";
 import { html } from "../lib/ui.js";
@@ -34,9 +34,15 @@ export function Overview() {
   const query = useSamples();
   const cluster = useCluster();
   const operations = useOperations(20, SLOW_MS).data ?? [];
-  const mirrors = useMirrors(can("DESCRIBE")).data ?? [];
-  const problems = query.data ? problemsOf(query.data, cluster.data, operations, mirrors) : [];
-  const totals = query.data && latest(query.data).totals;
+  const mirrors = useMirrors(can("DESCRIBE"));
+  const sample = query.data && latest(query.data);
+  const problems = [
+    ...(cluster.data?.problems ?? []),
+    ...(mirrors.data ?? []).flatMap((it) => it.verdict ?? []),
+    ...(sample?.problems ?? []),
+  ];
+  const problemCount = problems.length + (sample?.omitted_problems ?? 0);
+  const totals = sample?.totals;
   const summary =
     totals &&
     [
@@ -50,9 +56,13 @@ export function Overview() {
     ].join(" · ");
   // Health is claimed only when everything that decides it is current.
   const isKnown =
-    query.data && !query.error && (cluster.data || !can("DESCRIBE")) && !cluster.error;
+    query.data &&
+    !query.error &&
+    (cluster.data || !can("DESCRIBE")) &&
+    !cluster.error &&
+    !mirrors.error;
   const verdict = problems.length
-    ? badge(problems[0].tone, plural(problems.length, "problem"))
+    ? badge(worstTone(problems), plural(problemCount, "problem"))
     : isKnown && badge("good", "Healthy");
   const running = operations.filter((it) => it.state === "OPERATION_STATE_RUNNING").length;
   const scope = can("DESCRIBE")
@@ -64,7 +74,7 @@ export function Overview() {
     ${omissionNotice(totals)}
     ${loaded(query, (samples) => [
       problems.length
-        ? card("Needs attention", problemList(problems))
+        ? card("Needs attention", problemList(problems, sample))
         : isKnown &&
           notice("good", html`<strong>Nothing needs attention.</strong> ${scope} look healthy.`),
       html`<${RecentLosses} />`,
@@ -95,7 +105,7 @@ function figures(samples) {
     },
     {
       label: "Acknowledged",
-      value: rate(per("acknowledged_records")),
+      value: rate(recent(samples, counterRate("acknowledged_records"))),
       note: `${rate(per("failed_records"))} failed`,
     },
     { label: "Produce latency, p99", value: latency(0.99), note: `p50 ${latency(0.5)}` },
@@ -158,11 +168,7 @@ function backlogs({ subscriptions }) {
             link(subscriptionHref(it.topic, it.name), subscriptionLabel(it.topic, it.name)),
         },
         { label: "Status", cell: subscriptionStatus },
-        figureColumn(
-          "Backlog",
-          (it) => it,
-          (it) => it.backlog_records,
-        ),
+        figureColumn("Backlog", (it) => it, backlogOf),
       ],
     }),
     link(href(["subscriptions"]), "All subscriptions"),
@@ -183,7 +189,7 @@ function nodes(cluster, samples) {
           label: "Node",
           cell: (node) => link(href(["nodes", node.node_id]), `Node ${node.node_id}`),
         },
-        { label: "Status", cell: (node) => nodeStatus(node, latest(samples)) },
+        { label: "Status", cell: (node) => nodeStatus(node) },
         ...usageColumns(samples),
         { label: "Disk", cell: diskBar },
       ],

@@ -110,7 +110,7 @@ function listenerTable(protocol, nodes, samples) {
     id: (node) => node.node_id,
     columns: [
       { label: "Node", cell: (it) => link(href(["nodes", it.node_id]), `Node ${it.node_id}`) },
-      { label: "Status", cell: (it) => nodeStatus(it, sample) },
+      { label: "Status", cell: nodeStatus },
       { label: "Address", cell: (it) => code(it.protocol_endpoints[protocol]) },
       ...extra.map((name) => ({
         label: `Address (${name.slice(protocol.length + 1)})`,

@@ -9,11 +9,11 @@ import {
 import { accountCard } from "../components/account.js";
 import { chart } from "../components/chart.js";
 import { effectiveSettings } from "../components/effective-settings.js";
-import { countOrUnknown, figure } from "../components/figures.js";
+import { countOrUnknown, figure, NO_OFFSET } from "../components/figures.js";
 import { overTime } from "../components/history.js";
 import { badge, button, card, knownTab, link, Page, tabs, tiles } from "../components/page.js";
 import { usePartitionPage } from "../components/partition-pages.js";
-import { problemList } from "../components/problem-list.js";
+import { problemList } from "../components/problems.js";
 import { settingsTable } from "../components/settings.js";
 import { loaded } from "../components/states.js";
 import { subscriptionStatus } from "../components/status.js";
@@ -30,7 +30,6 @@ import {
   subscriptionName,
 } from "../lib/format.js";
 import { queueOf } from "../lib/names.js";
-import { subscriptionProblems } from "../lib/problems.js";
 import { NORMAL_MS, SLOW_MS, useQuery } from "../lib/query.js";
 import { href, queueHref, subscriptionHref, topicHref, useRoute } from "../lib/router.js";
 import { can, fullName } from "../lib/session.js";
@@ -156,9 +155,10 @@ export function deadLetterNote({ config: { dead_letter_topic: name } }) {
 /** @param {Sample[]} samples
  * @param {Api.SubscriptionInfo} subscription */
 export function subscriptionProblemList(samples, { topic, name }) {
-  const it = subscriptionIn(latest(samples), topic, name);
-  const problems = it ? [...subscriptionProblems(it, samples)] : [];
-  return problems.length > 0 && card("", problemList(problems, subscriptionHref(topic, name)));
+  const sample = latest(samples);
+  const problems = sample.problems.filter((it) => it.topic === topic && it.subscription === name);
+  const here = subscriptionHref(topic, name);
+  return problems.length > 0 && card("", problemList(problems, sample, here));
 }
 
 /** @param {Api.SubscriptionStatistics | undefined} it
@@ -170,7 +170,7 @@ function counts(it, { config }) {
     { label: "Given up so far", value: figure(it, it?.given_up_records) },
   ];
   return tiles([
-    { label: "Backlog", value: figure(it, it?.backlog_records) },
+    { label: "Backlog", value: it?.has_no_offsets ? NO_OFFSET : figure(it, it?.backlog_records) },
     ...(config.kind === QUEUE ? ofQueue : []),
     { label: "Consumers", value: figure(it, it?.consumers) },
     {
@@ -241,9 +241,9 @@ function Partitions({ topic, name }) {
             cell: (it) =>
               html`Partition ${it.partition} ${it.error && badge("critical", enumLabel(it.error.reason))}`,
           },
-          column("Settled below", (it) => it.ack_floor),
+          column("Settled below", (it) => (it.has_no_offset ? undefined : it.ack_floor)),
           column("Next offset", (it) => it.next_offset),
-          column("Backlog", (it) => it.backlog_records),
+          column("Backlog", (it) => (it.has_no_offset ? undefined : it.backlog_records)),
           ...(described.subscription.config.kind === QUEUE
             ? [
                 column("Leased", (it) => it.leased_records),

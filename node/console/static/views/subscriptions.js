@@ -1,5 +1,5 @@
 import { createSubscription } from "../actions/subscriptions.js";
-import { figureColumn, topicColumns } from "../components/figures.js";
+import { backlogOf, figureColumn, topicColumns } from "../components/figures.js";
 import { useListing } from "../components/listing.js";
 import { button, card, link, Page } from "../components/page.js";
 import { empty } from "../components/states.js";
@@ -62,7 +62,7 @@ export function subscriptionTable(rows, statistics, ofAllTopics, isPage = false)
     { label: "Kind", cell: (it) => enumLabel(it.config.kind ?? "") },
     { label: "Status", cell: (it) => subscriptionStatus(figures(it)) },
     figureColumn("Consumers", figures, (it) => it.consumers),
-    figureColumn("Backlog", figures, (it) => it.backlog_records),
+    figureColumn("Backlog", figures, backlogOf),
     figureColumn("Leased", figures, (it) => it.leased_records),
     figureColumn("Delayed", figures, (it) => it.delayed_records),
     figureColumn("Oldest", figures, (it) => it.oldest_unsettled_ms || undefined, duration),
