@@ -6,7 +6,9 @@ import { button, link } from "../components/page.js";
 import { notice } from "../components/states.js";
 import { request, routing } from "../lib/api.js";
 import { fromText, toBase64 } from "../lib/bytes.js";
-import { plural } from "../lib/format.js";
+import { plural, qualifiedName } from "../lib/format.js";
+import { readable } from "../lib/names.js";
+import { locate } from "../lib/namespaces.js";
 import { queueHref } from "../lib/router.js";
 import { html } from "../lib/ui.js";
 import { bytesOf, parseHeaders } from "./publish.js";
@@ -18,7 +20,7 @@ export const NAMESPACE = {
   name: "namespace",
   label: "Namespace",
   placeholder: "default",
-  help: "AMQP clients call it a virtual host.",
+  help: "AMQP clients call it a virtual host, and know default as /.",
 };
 export const DURABLE = switchField(
   "durable",
@@ -86,8 +88,9 @@ export function createExchange() {
     initial: { durable: true },
     submit: "Create",
     async run({ name, namespace, ...config }) {
-      const { already_existed } = await routing("DeclareExchange", { name, namespace, config });
-      return already_existed ? "The exchange already existed." : `Created ${name}.`;
+      const named = await locate(namespace, name);
+      const { already_existed } = await routing("DeclareExchange", { ...named, config });
+      return already_existed ? "The exchange already existed." : `Created ${qualifiedName(named)}.`;
     },
   });
 }
@@ -95,14 +98,14 @@ export function createExchange() {
 /** @param {Api.ExchangeInfo} exchange */
 export function deleteExchange({ name, namespace }) {
   openForm({
-    title: `Delete ${name}`,
+    title: `Delete ${qualifiedName({ namespace, name })}`,
     explanation: "The exchange and its bindings are deleted. Queues keep their messages.",
     confirmName: name.trim(),
     submit: "Delete",
     danger: true,
     async run() {
       await routing("DeleteExchange", { name, namespace });
-      return `Deleted ${name}.`;
+      return `Deleted ${qualifiedName({ namespace, name })}.`;
     },
   });
 }
@@ -129,11 +132,18 @@ export function createBinding(initial) {
         help: "For a headers exchange: one name: value pair on each line, and x-match: all or any.",
       },
     ],
-    initial,
+    initial: { ...initial, namespace: initial.namespace && readable(initial.namespace) },
     submit: "Create",
     async run({ source, namespace, kind, destination, routing_key, pairs }) {
-      const binding = { source, [kind]: destination, routing_key, arguments: textHeaders(pairs) };
-      const { added } = await routing("Bind", { namespace, bindings: [binding] });
+      const [from, to] = await Promise.all([
+        locate(namespace, source),
+        locate(namespace, destination),
+      ]);
+      if (from.namespace !== to.namespace)
+        throw new Error(`${source} and ${destination} are in different namespaces.`);
+      const ends = { source: from.name, [kind]: to.name };
+      const binding = { ...ends, routing_key, arguments: textHeaders(pairs) };
+      const { added } = await routing("Bind", { namespace: from.namespace, bindings: [binding] });
       return added ? `Bound ${destination} to ${source}.` : "The binding already existed.";
     },
   });

@@ -10,7 +10,7 @@ import {
   listTopics,
 } from "../lib/api.js";
 import { enumLabel, qualifiedName, shortName, subscriptionLabel } from "../lib/format.js";
-import { hashedNames } from "../lib/names.js";
+import { hashedNames, searchFor } from "../lib/names.js";
 import { useQuery } from "../lib/query.js";
 import {
   exchangeHref,
@@ -36,10 +36,9 @@ const DELETED_KINDS = ["Queue", "Topic", "Subscription", "Exchange"];
 const to = (symbol, label, kind, link) => ({ symbol, label, kind, link });
 
 /** @param {AbortSignal} signal
- * @param {string} word
+ * @param {string} name_contains
  * @param {number} limit */
-async function listDeletions(signal, word, limit) {
-  const name_contains = word.slice(word.indexOf("/") + 1); // An event's name has no namespace.
+async function listDeletions(signal, name_contains, limit) {
   const request = { all_namespaces: true, only_deletions: true, name_contains, page_size: limit };
   return (await admin("ListEvents", request, signal)).events;
 }
@@ -116,13 +115,14 @@ function useDestinations(word) {
 export function Palette({ views }) {
   const [text, setText] = useState("");
   const [cursor, setCursor] = useState(0);
-  const words = text.toLowerCase().split(/\s+/);
+  const words = text.split(/\s+/);
+  const searches = words.map(searchFor);
   const longest = words.reduce((one, other) => (other.length > one.length ? other : one));
   const { found, deleted, isComplete, error } = useDestinations(longest);
   /** @param {Destination[]} destinations */
   const matching = (destinations) =>
     destinations
-      .filter(({ label }) => words.every((word) => label.toLowerCase().includes(word)))
+      .filter(({ label }) => searches.every((isFoundIn) => isFoundIn(label)))
       .sort((a, b) => (text ? a.label.length - b.label.length : 0))
       .slice(0, SHOWN_MAX);
   const matches = [...matching([...views, ...found]), ...(text ? matching(deleted) : [])];

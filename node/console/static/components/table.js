@@ -1,6 +1,7 @@
 // Shows rows with sorting, filtering and paging. Only one page is ever in the document.
 
 import { count } from "../lib/format.js";
+import { searchFor } from "../lib/names.js";
 import { setParams, useRoute } from "../lib/router.js";
 import { html } from "../lib/ui.js";
 import { empty } from "./states.js";
@@ -56,8 +57,8 @@ export function numeric(label, value, format = count) {
  * @param {Pick<TableOptions<T>, "rows" | "columns" | "search" | "prefix" | "pageRows">} options
  * @param {Record<string, string>} params */
 export function pageOf({ rows, columns, search, prefix = "", pageRows = PAGE_ROWS }, params) {
-  const wanted = (params[`${prefix}q`] ?? "").trim().toLowerCase();
-  const matching = rows.filter((row) => !search || search(row).toLowerCase().includes(wanted));
+  const isWanted = searchFor((params[`${prefix}q`] ?? "").trim());
+  const matching = rows.filter((row) => !search || isWanted(search(row)));
   sortRows(matching, columns, params[`${prefix}sort`] ?? "");
   const pages = Math.max(1, Math.ceil(matching.length / pageRows));
   const page = Math.min(pages, Math.max(1, Number.parseInt(params[`${prefix}page`], 10) || 1));

@@ -2,6 +2,7 @@
 // finds them by those names. node/store/metadata/topics/names.py defines the stored form.
 
 import { listGroups, listQueues, listSubscriptions, listTopics } from "./api.js";
+import { fromText } from "./bytes.js";
 import { Store } from "./store.js";
 
 /** The subscription through which a named queue delivers. */
@@ -10,6 +11,9 @@ export const QUEUE_SUBSCRIPTION = "queue";
 const ESCAPED =
   /(?<![\w.-])((?:[\w-]|\.[0-9A-F]{2}){1,196})(?:\.esc|(?:\.[0-9A-F]?)?\.([0-9a-f]{64})\.sha)(?![\w-]|\.[\w.-])/g;
 const PLAIN = /^(?!_|.*\.(esc|sha)$)[\w.-]+$/;
+export const STORABLE = /^[\w.-]*$/;
+// Names are shown without the default namespace, which AMQP clients know as the virtual host `/`.
+const IN_DEFAULT = /^(default|\/)\//;
 const LOOKUP_PAUSE_MS = 30_000;
 
 /** The given names of those that were too long to be stored without a hash. */
@@ -47,6 +51,34 @@ export function readable(text) {
   });
 }
 
+/** @param {string} name */
+export function escapedBytes(name) {
+  return name.replace(/^_|[^\w-]/gu, (character) =>
+    Array.from(fromText(character), (byte) => `.${byte.toString(16).padStart(2, "0")}`)
+      .join("")
+      .toUpperCase(),
+  );
+}
+
+/** Escapes a name if a topic cannot have it. A long name is not hashed.
+ * @param {string} name */
+export function storedName(name, mustEscape = !STORABLE.test(name)) {
+  return mustEscape ? `${escapedBytes(name)}.esc` : name;
+}
+
+/** Returns a test of whether a shown text has what a user searches for. Like the node's searches,
+ * it ignores case, and accepts escaped names and the default namespace.
+ * @param {string} typed
+ * @returns {(shown: string) => boolean} */
+export function searchFor(typed) {
+  const texts = [typed, readable(typed)].map((it) => it.toLowerCase());
+  const starts = texts.filter((it) => IN_DEFAULT.test(it)).map((it) => it.replace(IN_DEFAULT, ""));
+  return (shown) => {
+    const lower = shown.toLowerCase();
+    return texts.some((it) => lower.includes(it)) || starts.some((it) => lower.startsWith(it));
+  };
+}
+
 /** Returns the queue that a subscription of kind QUEUE stands for, if it is known to be one.
  * @param {{topic: string, name: string}} subscription */
 export function queueOf({ topic, name }) {
@@ -67,7 +99,7 @@ export async function findTopic(text, signal) {
   const names = (await listTopics(signal, end)).map((it) => it.name);
   if (names.includes(text) || names.includes(`default/${text}`)) return text;
   const queues = await listQueues(signal, end);
-  for (const wanted of [text, `default/${text}`]) {
+  for (const wanted of [text, `default/${text}`, text.replace(IN_DEFAULT, "default/")]) {
     const found =
       queues.find((it) => `${readable(it.namespace)}/${it.name}` === wanted)?.topic ||
       names.find((it) => readable(it) === wanted);

@@ -78,7 +78,8 @@ export function Operations() {
           label: "Operations",
           rows,
           id: (it) => it.operation_id,
-          search: (it) => `${it.operation_id} ${nameOf(it)} ${enumLabel(it.state)} ${it.topic}`,
+          search: (it) =>
+            `${it.operation_id} ${nameOf(it)} ${enumLabel(it.state)} ${shortName(it.topic)}`,
           empty: empty(
             "operations",
             "No recent operations",

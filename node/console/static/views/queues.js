@@ -10,6 +10,7 @@ import { numeric, table, unsortable } from "../components/table.js";
 import { routing } from "../lib/api.js";
 import { duration, NONE, qualifiedName, rate, shortName } from "../lib/format.js";
 import { useListStatistics } from "../lib/listing.js";
+import { readable } from "../lib/names.js";
 import { exchangeHref, href, queueHref } from "../lib/router.js";
 import { can } from "../lib/session.js";
 import { html } from "../lib/ui.js";
@@ -122,7 +123,7 @@ function columnsOf(statistics, partsOf) {
       label: "Queue",
       kind: "wide",
       cell: (it) =>
-        html`${link(queueHref(it), qualifiedName(it))} ${it.read_only_reason && badge("info", "Read-only")}`,
+        html`${link(queueHref(it), nameWithNamespace(it))} ${it.read_only_reason && badge("info", "Read-only")}`,
       sort: qualifiedName,
     },
     counted(
@@ -167,6 +168,13 @@ function columnsOf(statistics, partsOf) {
       sort: (it) => deadLetterTarget(it, sums(it))?.text ?? "",
     },
   ];
+}
+
+/** Both parts may contain slashes, so only their colours tell where the namespace ends.
+ * @param {Api.QueueInfo} queue */
+function nameWithNamespace({ namespace, name }) {
+  if (namespace === "default") return name;
+  return html`<span class="muted">${readable(namespace)}/</span>${name}`;
 }
 
 /** Returns the type that an AMQP client must declare, as RabbitMQ names it.

@@ -12,7 +12,7 @@ import { badge, button, card, code, knownTab, link, Page, tabs } from "../compon
 import { empty, loaded, notice } from "../components/states.js";
 import { numeric, table } from "../components/table.js";
 import { listAll, listExchanges, routing } from "../lib/api.js";
-import { count, enumLabel, NONE } from "../lib/format.js";
+import { count, enumLabel, NONE, qualifiedName } from "../lib/format.js";
 import { readable } from "../lib/names.js";
 import { SLOW_MS, useQuery } from "../lib/query.js";
 import { protoHeader } from "../lib/records.js";
@@ -32,7 +32,7 @@ const LABELS = { exchanges: "Exchanges", bindings: "Bindings", vhosts: "Virtual 
 const NAMESPACE = {
   label: "Namespace",
   cell: (it) => readable(it.namespace),
-  sort: (it) => it.namespace,
+  sort: (it) => readable(it.namespace),
 };
 
 /** @param {Named} it */
@@ -121,7 +121,7 @@ function Exchanges() {
       label: "Exchanges",
       rows: [...rows].sort((a, b) => Number(a.predeclared) - Number(b.predeclared)),
       id: fullName,
-      search: (it) => `${readable(it.namespace)}/${it.name}`,
+      search: (it) => `${qualifiedName(it)} ${readable(it.namespace)}`,
       empty: empty("routing", "No exchanges to show", "Only those that you may use are listed."),
       columns: [
         { label: "Exchange", kind: "wide", cell: nameCell, sort: (it) => it.name },
@@ -215,10 +215,9 @@ export function Bindings({ namespace, source, queue, tools }) {
       id: (it) => JSON.stringify(it),
       search: (it) =>
         [
+          qualifiedName({ namespace: it.namespace, name: it.source }),
+          qualifiedName({ namespace: it.namespace, name: it.queue ?? it.exchange ?? "" }),
           readable(it.namespace),
-          it.source,
-          it.queue,
-          it.exchange,
           it.routing_key,
           argumentsText(it),
         ].join(" "),

@@ -4,14 +4,20 @@ import { empty, loaded } from "../components/states.js";
 import { numeric, table } from "../components/table.js";
 import { request } from "../lib/api.js";
 import { NONE } from "../lib/format.js";
+import { readable } from "../lib/names.js";
 import { SLOW_MS, useQuery } from "../lib/query.js";
 
 /** @typedef {{name: string, description: string, tags: string[], default_queue_type: string,
  *   limits?: Record<string, number>}} VirtualHost */
 
+/** @param {VirtualHost} host */
+function nameOf({ name }) {
+  return name === "/" ? "default (/ in AMQP)" : readable(name);
+}
+
 /** @type {import("../components/table.js").Column<VirtualHost>[]} */
 const COLUMNS = [
-  { label: "Virtual host", cell: (it) => it.name, sort: (it) => it.name },
+  { label: "Virtual host", cell: nameOf, sort: nameOf },
   { label: "Default queue type", cell: (it) => it.default_queue_type },
   numeric("Queue limit", (it) => it.limits?.["max-queues"]),
   numeric("Connection limit", (it) => it.limits?.["max-connections"]),
@@ -37,7 +43,7 @@ export function VirtualHosts() {
       label: "Virtual hosts",
       rows,
       id: (it) => it.name,
-      search: (it) => `${it.name} ${it.tags.join(" ")} ${it.description}`,
+      search: (it) => `${nameOf(it)} ${it.tags.join(" ")} ${it.description}`,
       empty: empty("routing", "No virtual hosts", "A virtual host is a namespace."),
       columns: COLUMNS,
     }),

@@ -1,0 +1,50 @@
+"""The console shows and accepts the names of virtual hosts as AMQP clients spell them."""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager
+from urllib.parse import quote, urlsplit
+
+import aio_pika
+import pytest
+from playwright.async_api import expect
+
+from tests.real_nodes import cluster_fixture
+
+pytestmark = pytest.mark.timeout(300)
+
+LONG = "billing.invoices.reminders.second-notice.retry"
+
+cluster = cluster_fixture(1, http=True, amqp=True, scope="module")
+
+
+@asynccontextmanager
+async def channel_in(cluster, vhost):
+    url = urlsplit(cluster.nodes[1].amqp_url)._replace(path="/" + quote(vhost, safe=""))
+    async with await aio_pika.connect(url.geturl()) as connection:
+        yield await connection.channel()
+
+
+async def test_a_name_is_shown_whole_and_found_as_it_is_shown(console, cluster):
+    await console.page.set_viewport_size({"width": 1280, "height": 800})
+    async with channel_in(cluster, "shop/eu") as channel:
+        await channel.declare_queue(LONG, durable=True)
+        await (await channel.declare_queue("gone", durable=True)).delete()
+        jobs = await channel.declare_queue("jobs", durable=True)
+        await jobs.consume(aio_pika.IncomingMessage.ack)
+        await console.open("connections?queue=shop/eu/jobs")
+        await console.shows("1 of the connections")
+
+    await console.open("queues")
+    cell = console.row("Queues", f"shop/eu/{LONG}").get_by_role("cell").first
+    assert await cell.evaluate("cell => cell.scrollWidth <= cell.clientWidth")
+    await console.photograph("queue-names")
+    for text in ("shop/eu/jobs", "shop.2Feu.esc/jobs"):
+        await console.main.get_by_label("Filter Queues").fill(text)
+        await expect(console.table("Queues").get_by_role("link")).to_have_text(["shop/eu/jobs"])
+
+    await console.open("events?name=shop/eu/gone")
+    await expect(console.row("Events", "DeleteQueue")).to_contain_text("shop/eu/gone")
+    await console.page.keyboard.press("Control+k")
+    await console.dialog.get_by_role("combobox").fill("shop/eu/gone")
+    await expect(console.dialog.get_by_role("option").first).to_contain_text("shop/eu/gone")
