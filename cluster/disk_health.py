@@ -64,6 +64,7 @@ class DiskHealth:
     ) -> None:
         self.withdrawal = Withdrawal()
         self.slow = asyncio.Event()
+        self.hangs = False  # The state is not WORKING. Every send reads this.
         self._peers = peers
         self._load = load
         self._changed = changed
@@ -76,14 +77,11 @@ class DiskHealth:
         self._began_at_ms = 0  # of the latest flush
         self._flushing_since: float | None = None  # the event loop's time
         self._recent_ms = deque([0.0], maxlen=_RECENT_FLUSHES)
+        self._usual_ms = 0  # their median at the latest tick
         self._last_wait_ms = 0  # for the latest flush that has ended
         self._behind_ms = 0  # for how long the peers have been much faster than an overdue flush
         self._hang_ended_at_ms = -_REPEATED_HANG_MS
         self._slowness_ms = 0  # rises while the disk is much slower, and falls otherwise
-
-    @property
-    def hangs(self) -> bool:
-        return self._state is not _State.WORKING
 
     @property
     def is_overdue(self) -> bool:
@@ -97,14 +95,14 @@ class DiskHealth:
         That age is not counted in ticks, or a starved node would look faster than it is.
         """
         age_s = 0.0 if self._flushing_since is None else self._time() - self._flushing_since
-        return max(self._usual_ms(), round(1000 * age_s))
+        return max(self._usual_ms, round(1000 * age_s))
 
     @property
     def wants_flush(self) -> bool:
         """Whether an idle node should flush now, only to measure it."""
         if self._now_ms - self._began_at_ms < _PROBE_TICKS * self._tick_ms:
             return False
-        all_ms = [self._usual_ms(), *self._peers.flush_times_ms()]
+        all_ms = [self._usual_ms, *self._peers.flush_times_ms()]
         return self.hangs or self._is_much_slower(max(all_ms), min(all_ms))
 
     def warnings(self) -> Iterator[str]:
@@ -114,7 +112,7 @@ class DiskHealth:
         elif self.slow.is_set():
             yield (
                 "its disk has been much slower than those of the other nodes, so it leads only what"
-                f" they cannot. A flush now takes {self._usual_ms()} ms"
+                f" they cannot. A flush now takes {self._usual_ms} ms"
             )
 
     def flush_began(self) -> None:
@@ -122,18 +120,19 @@ class DiskHealth:
         self._began_at_ms = self._now_ms
 
     def flush_ended(self, duration_ms: float) -> None:
-        was_overdue = self.is_overdue
-        self._last_wait_ms = self._running_ms()
+        self._last_wait_ms = wait_ms = self._now_ms - self._began_at_ms
         self._flushing_since = None
-        if self._last_wait_ms >= _STALL_MS:
-            logger.warning("the disk flushes again")
         self._recent_ms.append(duration_ms)
-        if not (self.hangs and was_overdue):
+        if wait_ms >= _STALL_MS:
+            logger.warning("the disk flushes again")
+        if not self.hangs:
             self._behind_ms = 0
+        elif wait_ms < _HANGING_AFTER * self._election_ms:
             self._enter(_State.WORKING)
 
     def tick(self) -> None:
         self._now_ms += self._tick_ms
+        self._usual_ms = round(median_low(self._recent_ms))
         if _STALL_MS <= self._running_ms() < _STALL_MS + self._tick_ms:
             text = "the disk has not finished a flush for %d s: this node stores nothing until then"
             logger.error(text, _STALL_MS // 1000)
@@ -143,7 +142,9 @@ class DiskHealth:
     def _check_hang(self) -> None:
         if self._state is _State.WITHDRAWN:
             return  # It hears no peers.
-        wait_ms = max(self._running_ms(), self._last_wait_ms if self.hangs else 0)
+        wait_ms = self._running_ms()
+        if self.hangs:  # It stays so between two long flushes.
+            wait_ms = max(wait_ms, self._last_wait_ms)
         if wait_ms < self._election_ms or not self._is_outpaced(wait_ms):
             self._behind_ms = 0
             self._enter(_State.WORKING)
@@ -160,6 +161,7 @@ class DiskHealth:
         if state is self._state:
             return
         self._state = state
+        self.hangs = state is not _State.WORKING
         if state is _State.HANGING:
             logger.warning("the disk hangs: the other nodes count this one as down")
         elif state is _State.WITHDRAWN:
@@ -175,11 +177,12 @@ class DiskHealth:
         if self._now_ms - self._hang_ended_at_ms < _REPEATED_HANG_MS:
             self._become_slow()
         self._hang_ended_at_ms = self._now_ms
+        self._behind_ms = 0
 
     def _check_slowness(self) -> None:
         if self.hangs:
             return
-        if not self._is_outpaced(self._usual_ms()):
+        if not self._is_outpaced(self._usual_ms):
             self._slowness_ms = max(0, self._slowness_ms - self._tick_ms)
         elif self.slow.is_set():
             risen_ms = self._slowness_ms + _RELAPSE_WEIGHT * self._tick_ms
@@ -199,9 +202,6 @@ class DiskHealth:
             logger.warning("the disk is much slower than the others: leaderships are handed over")
             self.slow.set()
             self._changed()
-
-    def _usual_ms(self) -> int:
-        return round(median_low(self._recent_ms))
 
     def _running_ms(self) -> int:
         return 0 if self._flushing_since is None else self._now_ms - self._began_at_ms

@@ -85,7 +85,9 @@ async def test_a_node_whose_disk_hangs_withdraws_and_returns(scene, *, workers):
         await asyncio.gather(*map(scene.send, range(PARTITIONS)))
     await asyncio.sleep(4)
     assert all(disk.withdrawal.is_active for disk in scene.disks(3))
-    assert any(line.startswith("node 3: its disk hangs") for line in await scene.health())
+    health = await scene.health()
+    assert any(line.startswith("node 3: its disk hangs") for line in health)
+    assert not any("Start it again" in line for line in health)
     for engine in scene.engines(3):
         engine.recover()
     await asyncio.sleep(12)

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from datetime import timedelta
 
 from cluster.controller.model import WAITS
+from cluster.withdrawal import DISK_HANGS
 from node.api.admin.problems import storage
 from node.api.admin.problems.model import CRITICAL, NOTICE, WARNING, concerning, problem
 from node.base.units import shown_bytes, shown_duration
@@ -15,6 +16,7 @@ from quorumq.v1 import admin_pb2 as pb
 
 _CLOCK_SKEW_MS_MAX = 500
 _FAILURE_SHOWN_MS = 3_600_000
+_HANGING_ADVICE = "Its disk hangs. Repair or replace the disk"
 _LEAVING = pb.NODE_STATE_DRAINING, pb.NODE_STATE_DRAINED
 _EMPTYING = {pb.OPERATION_KIND_DRAIN_NODE: "drain", pb.OPERATION_KIND_REMOVE_NODE: "removal"}
 
@@ -112,6 +114,8 @@ def _contact_problems(node: pb.NodeInfo) -> Iterator[pb.Problem]:
     if node.state == pb.NODE_STATE_DEAD:
         summary = f"{name} is down: silent for {node.silent_ms // 1000} s"
         advice = "Start it again. If its disk is lost and most nodes are running, remove it"
+        if DISK_HANGS in node.connection_trouble:
+            advice = _HANGING_ADVICE
         yield problem("node_down", CRITICAL, summary, advice)
     elif not node.connection_trouble:
         yield from (_worker_problem(node, one) for one in node.workers if is_down(one))
@@ -130,6 +134,8 @@ def _worker_problem(node: pb.NodeInfo, worker: pb.WorkerInfo) -> pb.Problem:
         why = f"silent for {worker.silent_ms // 1000} s"
     summary = f"worker {worker.worker} of node {node.node_id} is down: {why}"
     advice = "The node restarts it, and its log has the cause"
+    if DISK_HANGS in worker.connection_trouble:
+        advice = _HANGING_ADVICE
     return problem("worker_down", CRITICAL, summary, advice)
 
 

@@ -10,7 +10,7 @@ _SPREAD_S = 1.0  # The other nodes learn of the new version within this time.
 
 
 def prepare(world, random):
-    if not world.has_faults or world.skips("upgrades", random, 0.8):
+    if not world.has_faults or world.focus == "sick_disks" or world.skips("upgrades", random, 0.8):
         return
     world.upgraded.clear()
     world.ledger.keeps_letters_from = NEVER
