@@ -258,7 +258,22 @@ def _drain_progress(
             f"{WAITS}{len(stuck)} of {len(groups)} replicas have no node to move to."
             f" {_drain_remedy(catalog, view, operation.node_id, stuck)}"
         )
+    elif stalled := [ids for group in groups if (ids := _missed_nodes(catalog, view, group))]:
+        names = " and ".join(f"node {one}" for one in sorted(set().union(*stalled)))
+        text = (
+            f"{WAITS}{len(stalled)} of {len(groups)} replicas cannot move, because their"
+            f" partitions have no majority. Start {names}"
+        )
     return _progress(operation, left=len(groups), text=text)
+
+
+def _missed_nodes(catalog: Catalog, view: ClusterView, group: CatalogGroup) -> set[int]:
+    """Returns the machines of a group's silent voters, unless the others are a majority."""
+    voters = [group.node_of(replica_id) for replica_id in group.observed.voters]
+    silent = [node_id for node_id in voters if node_id not in view.alive]
+    if 2 * len(silent) < len(voters):
+        return set()
+    return set(map(catalog.machine_of, silent))
 
 
 def _drain_remedy(

@@ -66,10 +66,14 @@ class AdminOperations:
                 self._refuse_another(member)
             register = c.RegisterMember(member=announced)
             await self.access.command(lambda: register, c.MemberRegistered, deadline)
+        return pb.AddNodeResponse(operation=await self._fill(request.node_id, deadline))
+
+    async def _fill(self, node_id: int, deadline: Deadline) -> pb.Operation:
+        """Starts the operation that gives a node its share of the replicas."""
         # The operation waits only for the replicas that topics are known to lack.
         await self.replication.raise_due(deadline)
-        start = c.StartOperation(kind=OperationKind.ADD_NODE, node_id=request.node_id)
-        return pb.AddNodeResponse(operation=await self.start(start, deadline))
+        start = c.StartOperation(kind=OperationKind.ADD_NODE, node_id=node_id)
+        return await self.start(start, deadline)
 
     async def _hello(
         self, request: pb.AddNodeRequest, member: Member | None, deadline: Deadline
@@ -112,23 +116,32 @@ class AdminOperations:
         return pb.DrainNodeResponse(operation=await self.start(start, deadline))
 
     async def _cancel(self, node_id: int, deadline: Deadline) -> pb.Operation:
-        """Returns a node to service. If it was removed already, only the operation ends. Raises
-        RequestRefused NODE_NOT_FOUND or OPERATION_CONFLICT."""
+        """Returns a node to service. If it was removed already, only the operation ends.
+
+        The result is the cancelled operation or, if the drain was complete, the one that refills
+        the node. Raises RequestRefused NODE_NOT_FOUND or OPERATION_CONFLICT.
+        """
         await self.access.current(deadline)
         await self.access.command(lambda: self._cancel_command(node_id), c.Done, deadline)
         last = self._last_emptying(node_id)
-        if last is not None:
-            return operation_message(last)
-        return pb.Operation(
-            kind=pb.OPERATION_KIND_DRAIN_NODE, state=pb.OPERATION_STATE_CANCELLED, node_id=node_id
-        )
+        if last is None or last.state != OperationState.CANCELLED:
+            return await self._fill(node_id, deadline)
+        await self._refill(node_id, deadline)
+        return operation_message(last)
+
+    async def _refill(self, node_id: int, deadline: Deadline) -> None:
+        """Makes up for the replicas that a cancelled drain or removal has moved away."""
+        member = self.access.catalog.member(node_id)
+        if member is not None and member.state == MemberState.ACTIVE and not member.parent_id:
+            await self._fill(node_id, deadline)
 
     def _cancel_command(self, node_id: int) -> c.CatalogCommand:
         last = self._last_emptying(node_id)
         if last is not None and last.state in (OperationState.RUNNING, OperationState.CANCELLED):
             return c.FinishOperation(operation_id=last.operation_id, state=OperationState.CANCELLED)
         member = self._member(node_id)
-        if member.state == MemberState.ACTIVE:
+        # An active node that was drained may come from an attempt that ended before the refill.
+        if member.state == MemberState.ACTIVE and last is None:
             raise RequestRefused("OPERATION_CONFLICT", f"node {node_id} is not drained")
         return c.SetMemberState(node_id=node_id, state=MemberState.ACTIVE)
 
@@ -307,6 +320,8 @@ class AdminOperations:
             except RequestRefused:
                 if self._operation(row.operation_id).state == OperationState.RUNNING:
                     raise  # else it has just ended by itself
+            if row.kind in EMPTYING:
+                await self._refill(row.node_id, deadline)
         return pb.CancelOperationResponse(
             operation=operation_message(self._operation(row.operation_id))
         )

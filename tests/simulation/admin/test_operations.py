@@ -227,6 +227,54 @@ async def test_a_removal_that_waits_for_a_silent_node_is_cancelled(cluster: SimC
     assert cancelled.state == pb.OPERATION_STATE_CANCELLED
 
 
+async def loads(cluster: SimCluster, node_id: int) -> tuple[int, int]:
+    """Returns how many partitions of the topic `t` a node holds and leads."""
+    told = await ask(cluster, 1, methods.GET_METADATA, pb.GetMetadataRequest(topics=["t"]))
+    partitions = told.topics[0].partitions
+    held = sum(node_id in one.replica_node_ids for one in partitions)
+    return held, sum(one.leader.node_id == node_id for one in partitions)
+
+
+@pytest.mark.longer
+@pytest.mark.parametrize("is_down", [False, True])
+@simulated(nodes=4)
+async def test_a_node_that_returns_to_service_is_refilled(cluster: SimCluster, *, is_down) -> None:
+    await create(cluster, 1, "t", partitions=8)
+    drain = pb.DrainNodeRequest(node_id=4)
+    await ended(cluster, 1, (await ask(cluster, 1, methods.DRAIN_NODE, drain)).operation)
+    assert await loads(cluster, 4) == (0, 0)
+    if is_down:
+        await cluster.nodes[4].crash()
+        await asyncio.sleep(10)
+    cancel = pb.DrainNodeRequest(node_id=4, cancel=True)
+    refill = (await ask(cluster, 1, methods.DRAIN_NODE, cancel)).operation
+    if is_down:
+        await asyncio.sleep(3)
+        repeated = (await ask(cluster, 2, methods.DRAIN_NODE, cancel)).operation
+        assert repeated.operation_id == refill.operation_id
+        assert repeated.progress == "the node is silent"
+        cluster.nodes[4].start()
+    assert (await ended(cluster, 1, refill)).state == SUCCEEDED
+    await asyncio.sleep(60)
+    held, led = await loads(cluster, 4)
+    assert held >= 5
+    assert led > 0
+
+
+@pytest.mark.longer
+@simulated
+async def test_a_drain_says_that_it_waits_for_a_node_that_is_down(cluster: SimCluster) -> None:
+    await create(cluster, 1, "t", partitions=3, replication_factor=1)
+    await cluster.nodes[3].crash()
+    await asyncio.sleep(10)
+    drain = (await ask(cluster, 1, methods.DRAIN_NODE, pb.DrainNodeRequest(node_id=3))).operation
+    await asyncio.sleep(3)
+    request = pb.GetOperationRequest(operation_id=drain.operation_id)
+    progress = (await ask(cluster, 1, methods.GET_OPERATION, request)).operation.progress
+    assert progress.startswith("waits: 1 of 1 replicas cannot move")
+    assert progress.endswith("Start node 3")
+
+
 @pytest.mark.longer
 @simulated
 async def test_a_drained_node_takes_part_again(cluster: SimCluster) -> None:
@@ -437,12 +485,11 @@ async def test_draining_the_last_active_node_is_refused(cluster: SimCluster) -> 
 @simulated
 async def test_operations_in_pages_and_only_running_ones(cluster: SimCluster) -> None:
     await create(cluster, 1, "t", partitions=1)
-    ids = []
-    for cancel in (False, True) * 3:
-        request = pb.DrainNodeRequest(node_id=3, cancel=cancel)
-        operation = (await ask(cluster, 1, methods.DRAIN_NODE, request)).operation
-        ids.append(operation.operation_id)
-    newest_first = ids[::2][::-1]
+    newest_first = []
+    for _ in range(3):
+        request = pb.AddNodeRequest(node_id=3, peer_endpoint="node-3:9500")
+        operation = (await ask(cluster, 1, methods.ADD_NODE, request)).operation
+        newest_first.insert(0, (await ended(cluster, 1, operation)).operation_id)
     request = pb.ListOperationsRequest(page_size=2)
     page = await ask(cluster, 2, methods.LIST_OPERATIONS, request)
     assert [row.operation_id for row in page.operations] == newest_first[:2]

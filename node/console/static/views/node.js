@@ -1,18 +1,24 @@
-import { drainNode, ownRemoteStore, removeNode, resumeNode } from "../actions/nodes.js";
+import {
+  drainNode,
+  ownRemoteStore,
+  removeNode,
+  resumeNode,
+  withProgress,
+} from "../actions/nodes.js";
 import { clusterCharts } from "../components/cluster-charts.js";
 import { overTime } from "../components/history.js";
 import { percent, usageOf } from "../components/node-usage.js";
 import { badge, button, card, link, Page, tiles } from "../components/page.js";
 import { problemList } from "../components/problem-list.js";
-import { denied, empty, loaded } from "../components/states.js";
+import { denied, empty, loaded, notice } from "../components/states.js";
 import { encryptionStatus, nodeStatus, workerStatus } from "../components/status.js";
 import { numeric, pager, table } from "../components/table.js";
 import { limitText, nodeTransfers } from "../components/transfers.js";
-import { admin, listTopics } from "../lib/api.js";
+import { admin, listAll, listTopics } from "../lib/api.js";
 import { useCluster } from "../lib/cluster.js";
 import { count, duration, NONE, protocolLabel, shortName, size } from "../lib/format.js";
 import { nodeProblems } from "../lib/problems.js";
-import { SLOW_MS, useQuery } from "../lib/query.js";
+import { NORMAL_MS, SLOW_MS, useQuery } from "../lib/query.js";
 import { href, setParams, topicHref, useRoute } from "../lib/router.js";
 import { can } from "../lib/session.js";
 import { latest, useSamples } from "../lib/statistics.js";
@@ -22,12 +28,20 @@ import { NEEDS_CLUSTER } from "./nodes.js";
 const PAGE_TOPICS = 25;
 const PAGE_PARTITIONS = 1000;
 const LISTED_PARTITIONS_MAX = 12;
+const ADDITION = "OPERATION_KIND_ADD_NODE";
+/** @type {Record<string, string>} */
+const OPERATION_NAMES = {
+  [ADDITION]: "The move of replicas to this node",
+  OPERATION_KIND_DRAIN_NODE: "The drain",
+  OPERATION_KIND_REMOVE_NODE: "The removal",
+};
 
 /** @param {{id: number}} props */
 export function NodeView({ id }) {
   const query = useCluster();
   const samples = useSamples().data;
   const sample = samples && latest(samples);
+  const operations = useOperationsOf(id);
   const node = query.data?.nodes.find((it) => it.node_id === id);
   const frame = { title: `Node ${id}`, parents: [["Nodes", href(["nodes"])]] };
   if (!node) {
@@ -35,7 +49,11 @@ export function NodeView({ id }) {
     return html`<${Page} ...${frame}>${card("", can("DESCRIBE") ? loaded(query, missing) : denied(NEEDS_CLUSTER))}<//>`;
   }
   const allowed = can("ADMIN");
-  const isLeaving = node.state === "NODE_STATE_DRAINING" || node.state === "NODE_STATE_DRAINED";
+  // The state of a node that is down does not tell whether it is being drained.
+  const isLeaving =
+    node.state === "NODE_STATE_DRAINING" ||
+    node.state === "NODE_STATE_DRAINED" ||
+    operations.some((it) => it.kind !== ADDITION);
   const actions = [
     isLeaving
       ? button("Return to service", () => resumeNode(id), { allowed })
@@ -69,6 +87,7 @@ export function NodeView({ id }) {
   };
   return html`<${Page} ...${frame} badges=${badges} actions=${actions} summary=${summary.filter(Boolean).join(" · ")}>
     ${problems.length > 0 && card("", problemList(problems, href(["nodes", id])))}
+    ${operations.map(operationNotice)}
     ${tiles([
       { label: "Leaders", value: count(node.leader_count) },
       { label: "Replicas", value: count(node.replica_count) },
@@ -94,6 +113,29 @@ export function NodeView({ id }) {
     ${node.workers.length > 0 && card("Workers", workerTable(node.workers))}
     ${card("Leaders and replicas", html`<${Placement} id=${id} />`)}
   <//>`;
+}
+
+/** Returns the running operations that fill or empty a node.
+ * @param {number} id */
+function useOperationsOf(id) {
+  /** @param {AbortSignal} signal
+   * @returns {Promise<Api.Operation[]>} */
+  const load = (signal) =>
+    listAll(
+      (paging) => admin("ListOperations", { running_only: true, ...paging }, signal),
+      "operations",
+    );
+  const running = useQuery(can("DESCRIBE") ? [] : null, load, NORMAL_MS).data ?? [];
+  return running.filter((it) => it.node_id === id && it.kind in OPERATION_NAMES);
+}
+
+/** @param {Api.Operation} operation */
+function operationNotice(operation) {
+  const name = OPERATION_NAMES[operation.kind];
+  const progress = operation.progress.replaceAll("`", "");
+  const waits = progress.startsWith("waits");
+  const text = waits ? `${name} ${progress}.` : `${name} is running: ${progress || "starting"}.`;
+  return notice(waits ? "warning" : "info", withProgress(text, { operation }));
 }
 
 /** @param {Api.WorkerInfo[]} workers */
