@@ -37,6 +37,7 @@ def export(only: tuple[str, ...]) -> None:
     """Print the definitions that the caller may see, as YAML or with -o json.
 
     Passwords, their hashes and tokens are never included. YAML ends with a list of the omissions.
+    With JSON, that list goes to standard error.
     """
     state = ClusterState(only)
     run(lambda client: state.load(client, with_access=True))
@@ -44,10 +45,11 @@ def export(only: tuple[str, ...]) -> None:
         failures.warn(f"the export has only what {state.caller.principal} may see")
     if current_output().form == "table":
         print(dump(state.exported()))
-        print(omission_comments(state.automatic), end="")
+        print(omission_comments(state), end="")
     else:
         indent = 2 if current_output().form == "json" else None
         print(json.dumps(state.exported(), indent=indent))
+        print(omission_comments(state), end="", file=sys.stderr)  # JSON has no comments.
 
 
 @command.command()

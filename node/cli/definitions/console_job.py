@@ -16,7 +16,13 @@ import sys
 from typing import Any, cast
 
 from node.base.consent import parsed
-from node.cli.definitions.display import changed_settings, label, omission_comments, summary
+from node.cli.definitions.display import (
+    changed_settings,
+    label,
+    omission_comments,
+    omissions,
+    summary,
+)
 from node.cli.definitions.document import dump
 from node.cli.definitions.source import LATE_LOSS, DefinitionsSource, Outcome
 from node.cli.definitions.state import ClusterState
@@ -65,8 +71,8 @@ class _NodeConnection:
 async def _export(client: Client) -> dict[str, Any]:
     state = ClusterState(())
     await state.load(client, with_access=True)
-    text = f"{dump(state.exported())}\n{omission_comments(state.automatic)}"
-    return {"text": text, "is_partial": state.is_partial}
+    text = f"{dump(state.exported())}\n{omission_comments(state)}"
+    return {"text": text, "is_partial": state.is_partial, "omissions": _limited(omissions(state))}
 
 
 async def _import(client: Client, job: DefinitionsJob) -> dict[str, Any]:

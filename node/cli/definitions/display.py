@@ -6,10 +6,11 @@ import json
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 from node.cli.definitions import sections as s
+from node.cli.definitions.state import ClusterState
 from node.cli.framework import failures
 from node.cli.framework.impacts import warn_of_losses
 from node.cli.framework.output import Output, shown
@@ -18,7 +19,9 @@ from node.protocols.definitions.settings import flat
 
 _SIGNS = {"created": "+", "updated": "~", "removed": "-"}
 _PROGRESS_INTERVAL_S = 2.0
-_NEVER_EXPORTED = "credentials, management tags, exclusive queues and the configs of Kafka groups"
+_NEVER_EXPORTED = (
+    "credentials, management tags, mirrors, exclusive queues and the configs of Kafka groups"
+)
 
 
 def label(item: Item) -> str:
@@ -26,10 +29,19 @@ def label(item: Item) -> str:
     return shown(f"{item.kind} {item.name}{suffix}")
 
 
-def omission_comments(omitted: Iterable[Item]) -> str:
+def omissions(state: ClusterState) -> list[str]:
+    """Describes what an export leaves out."""
+    principal = shown(state.caller.principal)
+    lines = [_NEVER_EXPORTED]
+    lines += [f"{section.name}, which {principal} may not list" for section in state.denied]
+    if state.is_partial:
+        lines.append(f"whatever else {principal} may not see")
+    return lines + [label(item) for item in sorted(state.automatic)]
+
+
+def omission_comments(state: ClusterState) -> str:
     """Returns the YAML comments with which an export ends."""
-    lines = [_NEVER_EXPORTED, *map(label, sorted(omitted))]
-    return "".join(f"# Omitted: {line}\n" for line in lines)
+    return "".join(f"# Omitted: {line}\n" for line in omissions(state))
 
 
 class ProgressLines:

@@ -63,7 +63,12 @@ async def test_a_file_is_previewed_applied_and_exported(console, client, cluster
     await console.submit("Apply", {"Type apply to confirm": "apply"})
     await console.shows("1 created, 1 updated, 2 removed")
 
+    await client.routing.declare_queue("brief", durable=False, auto_delete=True)
     text = await exported(console)
+    omitted = [line[11:] for line in text.splitlines() if line.startswith("# Omitted: ")]
+    assert any("brief" in line for line in omitted)
+    for line in omitted:
+        await console.shows(line)
     assert "<b>jobs</b>" in text
     assert text.splitlines() == (await quorumq(cluster, "definitions", "export")).out.splitlines()
 
@@ -75,6 +80,7 @@ async def test_an_import_has_only_the_rights_and_the_secrets_of_its_user(console
     await sign_in(console, {"user": "ada", "password": "correct horse"})
     assert "salaries" not in await exported(console)
     await console.shows("The export has only what you may see.")
+    await console.shows("users, which ada may not list")
 
     await preview(console, "topics: [{name: mine, namespace: payroll}]")
     await console.shows("line 1: topic mine in payroll: ")

@@ -120,7 +120,7 @@ async def exported_deployment(site, seed):
     await site.cluster.until(lambda: not player.catalog.moving_topics(), "end of the moves")
     state = ClusterState(())
     await state.load(site.client, with_access=True)
-    text = dump(state.exported()) + omission_comments(state.automatic)
+    text = dump(state.exported()) + omission_comments(state)
     expected = {
         key: fields
         for key, fields in catalogs.comparable(player.catalog).items()
@@ -184,7 +184,9 @@ async def test_a_new_topic_gets_the_policies_of_a_former_queue_only_with_a_right
 
 def test_a_name_cannot_end_the_comment_that_lists_it():
     name = "a\nb\rc\x85d\u2028e\u2029f\x00\uffff"
-    assert yaml.safe_load(omission_comments([Item("queue", "default", name)])) is None
+    state = ClusterState(())
+    state.automatic.add(Item("queue", "default", name))
+    assert yaml.safe_load(omission_comments(state)) is None
 
 
 if __name__ == "__main__":

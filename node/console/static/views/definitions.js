@@ -77,19 +77,21 @@ function useWork() {
 
 function Export() {
   const { busy, error, start } = useWork();
-  const [isPartial, setPartial] = useState(false);
+  const [leftOut, setLeftOut] = useState({ is_partial: false, omissions: [] });
   async function download() {
-    const { text, is_partial } = await runJob();
+    const { text, is_partial, omissions } = await runJob();
     const link = document.createElement("a");
     link.href = URL.createObjectURL(new Blob([text], { type: "application/yaml" }));
     link.download = "definitions.yaml";
     link.click();
     URL.revokeObjectURL(link.href);
-    setPartial(is_partial);
+    setLeftOut({ is_partial, omissions });
   }
   return card("Export", [
     error && notice("critical", error),
-    isPartial && notice("warning", "The export has only what you may see."),
+    leftOut.is_partial && notice("warning", "The export has only what you may see."),
+    leftOut.omissions.length > 0 &&
+      notice("info", lines(["The export leaves out:", ...leftOut.omissions])),
     html`<div class="toolbar">
       <span class="muted">The file has no messages, passwords or tokens.</span>
       <button type="button" class="end" aria-busy=${busy} onClick=${() => start(download)}>Export</button>
