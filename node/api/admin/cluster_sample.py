@@ -15,6 +15,7 @@ from itertools import chain
 
 from node.base.filters.destination_patterns import DURABLE_PREFIX, VIRTUAL_PREFIX
 from node.base.work.pace import BACKGROUND_PAUSE_S, paced, pause_if_due
+from node.delivery.dead_letters.held import NO_LETTERS, HeldLetters
 from node.delivery.dead_letters.targets import TargetFinder, lacks_target
 from node.messaging.mqtt.mappings.service import SUBSCRIPTION as MAPPING_SUBSCRIPTION
 from node.store.metadata.catalog import TopicCatalog
@@ -95,6 +96,7 @@ async def merge_samples(
     for topic in chain(topics, other_topics):
         topic_shares = shares.get(topic.number, [])
         merged.topics.append(_topic(router, topic, topic_shares))
+        dead_letters.add_held(topic.name, topic_shares)
         by_subscription = _by_subscription(topic_shares)
         rows = router.catalog.consuming_subscriptions(topic.number)
         extra_cost = _SHARED_COST if topic.is_shared else 0
@@ -301,6 +303,8 @@ class _DeadLetterTargets:
     An exchange may route to ordinary work queues, so a target counts no more dead letters than its
     sources have given up. A *delay queue* has no consumers, and passes its messages on to a *delay
     target* when they expire. Those messages have not failed.
+
+    A topic also counts if its records are dead letters, whose route may no longer exist.
     """
 
     def __init__(self, catalog: TopicCatalog) -> None:
@@ -311,6 +315,13 @@ class _DeadLetterTargets:
         # The dead letters ever sent toward each target: after a failure, and after a delay.
         self._failed: Counter[str] = Counter()
         self._delayed: Counter[str] = Counter()
+        self._held: dict[str, HeldLetters] = {}
+
+    def add_held(self, name: str, shares: Sequence[own.TopicShare]) -> None:
+        failed = sum(share.failed_letters for share in shares)
+        expired = sum(share.expired_letters for share in shares)
+        if failed or expired:
+            self._held[name] = HeldLetters(failed, expired)
 
     async def add_source(self, row: Subscription, figures: pb.SubscriptionStatistics) -> None:
         if row.kind is not SubscriptionKind.QUEUE:
@@ -338,9 +349,12 @@ class _DeadLetterTargets:
         if name in self._named or name.endswith(f"/{DEAD_LETTER_QUEUE}"):
             topic.is_dead_letter_topic = True
             return
-        topic.is_dead_letter_topic = name in self._failed and name not in self._delay_queues
-        topic.is_delay_target = name in self._delayed and not topic.is_dead_letter_topic
-        given_up = self._failed[name]
+        held = NO_LETTERS if name in self._delay_queues else self._held.get(name, NO_LETTERS)
+        has_failures = name in self._failed or held.failed > 0
+        has_delays = name in self._delayed or held.expired > 0
+        topic.is_dead_letter_topic = has_failures and name not in self._delay_queues
+        topic.is_delay_target = has_delays and not topic.is_dead_letter_topic
+        given_up = max(self._failed[name], held.failed)
         if topic.is_delay_target:
-            given_up += self._delayed[name]
+            given_up += max(self._delayed[name], held.expired)
         topic.dead_letter_records = min(topic.dead_letter_records, given_up)

@@ -132,6 +132,8 @@ class LeaderSampler:
                 share.subscriptions.add(number=subscription.row.number).sums.has_no_offsets = True
         share.partitions.append(reading.partition)
         share.settled_records += reading.settled_records
+        share.failed_letters += reading.letters.failed
+        share.expired_letters += reading.letters.expired
         sums = share.sums
         if self._cluster.replicas_at_work(local.raft) < topic.replication_factor:
             sums.under_replicated_partitions += 1

@@ -19,6 +19,7 @@ from cluster.interfaces import CorruptRow
 from node.base.rpc.call import Deadline
 from node.base.work.pace import paced, pause_if_due
 from node.base.work.steps import Steps, completed
+from node.delivery.dead_letters.held import NO_LETTERS, HeldLetters, held_letters
 from node.delivery.dead_letters.pending import PendingLetters, departed_records
 from node.partition.accounts.balance import Balance, balance_of
 from node.partition.queues.queue import Queue
@@ -75,6 +76,7 @@ class PartitionReading:
     stored_records: int = 0
     present_records: int = 0  # without dead letters that have left but are not trimmed yet
     settled_records: int = 0
+    letters: HeldLetters = NO_LETTERS
     stored_bytes: int = 0
     remote_bytes: int = 0
     blocking: pb.PartitionTransaction | None = None
@@ -104,9 +106,11 @@ def read_partition(
         with suppress(CorruptRow):  # Reads report and repair a damaged index row.
             reading.stored_bytes = store.stored_bytes()
             reading.remote_bytes = store.remote_bytes()
-            if scans and reading.present_records and rows and len(machine.queues):
-                pending = PendingLetters(catalog, local).count()
-                reading.settled_records = max(0, reading.present_records - pending)
+            if scans and reading.present_records and (rows or not len(machine.queues)):
+                pending = PendingLetters(catalog, local)
+                count = pending.count() if len(machine.queues) else reading.present_records
+                reading.settled_records = max(0, reading.present_records - count)
+                reading.letters = held_letters(catalog, topic, local, pending, count)
     yield
     for row in rows:
         subscription, queue = _read_subscription(local, row)
@@ -258,6 +262,8 @@ def _add_append(reading: PartitionReading, change: ParkedChange) -> bool:
     """Updates a reading, unless the partition has to be read again. Returns whether it did."""
     machine = change.store.machine
     records = change.records
+    if machine.letters_end > reading.appended_records:  # The new records are dead letters.
+        return False
     for queue in reading.subscriptions:
         if queue.balance is None or queue.row.kind != SubscriptionKind.QUEUE:
             return False

@@ -34,6 +34,8 @@ class LocalReplica:
     redis: RedisStreamState = field(default_factory=RedisStreamState)
     pulls: RecentPulls = field(default_factory=RecentPulls)
     backup_hold: BackupHold = field(default_factory=BackupHold)
+    # Why the records that statistics have read last were given up, or None, by offset.
+    letter_reasons: dict[int, str | None] = field(default_factory=dict)
     _move_back_index: int = 0  # the last log entry proposed here that may move a subscription back
     group_id: int = field(init=False)
     raft: Group = field(init=False)  # For an instance, this is the replica of the shared group.

@@ -6,10 +6,13 @@ import pytest
 
 from node.store.metadata.topics.key_hashes import partition_of_key
 from quorumq.v1 import admin_pb2 as pb
+from quorumq.v1.queues_pb2 import DeleteQueueRequest
 from tests.simulation.api.adapters import ANYONE, api_of, stored, with_api
 from tests.simulation.api.declared import Declared, declared, numbers
 from tests.simulation.api.letters import create, grow, into, keyed, reject
 from tests.simulation.consume.redrive_harness import redrive
+from tests.simulation.policies.harness import delete_policy, set_policy
+from tests.simulation.shared.harness import restart_all
 
 
 async def trace(cluster, topic, partition, offset):
@@ -85,3 +88,31 @@ async def test_a_trace_follows_a_copy_to_an_added_partition(cluster):
     assert (copy.partition, copy.offset, copy.state) == (1, 0, pb.TRACE_STATE_WAITING)
     (original,) = (await trace(cluster, "q", 1, 0)).originals
     assert (original.partition, original.offset) == (0, offset)
+
+
+async def marked(cluster):
+    """Returns the dead letters of each topic that counts as a dead-letter topic."""
+    await asyncio.sleep(10)
+    response = await api_of(cluster).admin.get_statistics(pb.GetStatisticsRequest(), ANYONE)
+    return {
+        one.name: one.dead_letter_records for one in response.topics if one.is_dead_letter_topic
+    }
+
+
+@pytest.mark.longer
+@with_api(nodes=1)
+async def test_letters_outlive_their_route_and_their_source(cluster):
+    dead, work = await declared(cluster, "dead"), await declared(cluster, "work")
+    await set_policy(cluster, "^work$", **into("dead"))
+    await work.publish(*numbers(3))
+    assert await marked(cluster) == {"default/dead": 0}
+    await reject(work, 3)
+    await asyncio.sleep(1)
+    await delete_policy(cluster)
+    assert await marked(cluster) == {"default/dead": 3}
+    await api_of(cluster).routing.delete_queue(DeleteQueueRequest(name="work"), ANYONE)
+    await restart_all(cluster)
+    assert await marked(cluster) == {"default/dead": 3}
+    await dead.settle(await dead.get(3, wait_ms=1_000), ack={})
+    await dead.publish(b"ordinary")
+    assert await marked(cluster) == {}
