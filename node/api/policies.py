@@ -11,7 +11,7 @@ from node.api.access.admission import Admission, Q, Serve
 from node.api.access.exchange_rights import exchange_right
 from node.api.access.queue_rights import queue_right, require_on_queue
 from node.api.access.rules import AUTHENTICATED
-from node.api.admin.calls import ALTER_SUBSCRIPTION_RULES, ALTER_TOPIC_RULES, REMOVAL_RULES
+from node.api.admin.calls import ALTER_TOPIC_RULES, REMOVAL_RULES, alter_subscription_rules
 from node.api.admin.mqtt.requests import mapping_rule, retained_rule
 from node.api.admin.service import AdminService
 from node.api.auth.permissions import Action, Permission
@@ -72,7 +72,7 @@ class PolicyApi:
         self._preview_subscription = admission.query(
             "PreviewAlteration",
             partial(self._impact, admin.subscriptions.planned_subscription),
-            *ALTER_SUBSCRIPTION_RULES,
+            *alter_subscription_rules(self._catalog),
         )
         of_queues = ("purge_queue", "delete_queue", "delete_mqtt_session")
         rules = REMOVAL_RULES | dict.fromkeys(of_queues, (self._queue_removal_rule,))

@@ -1124,6 +1124,7 @@ type SetMqttMappingRequest struct {
 	Mapping       *MqttMapping           `protobuf:"bytes,1,opt,name=mapping,proto3" json:"mapping,omitempty"`
 	AllowDataLoss bool                   `protobuf:"varint,2,opt,name=allow_data_loss,json=allowDataLoss,proto3" json:"allow_data_loss,omitempty"`
 	Consent       []byte                 `protobuf:"bytes,3,opt,name=consent,proto3" json:"consent,omitempty"`
+	MustBeNew     bool                   `protobuf:"varint,4,opt,name=must_be_new,json=mustBeNew,proto3" json:"must_be_new,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1177,6 +1178,13 @@ func (x *SetMqttMappingRequest) GetConsent() []byte {
 		return x.Consent
 	}
 	return nil
+}
+
+func (x *SetMqttMappingRequest) GetMustBeNew() bool {
+	if x != nil {
+		return x.MustBeNew
+	}
+	return false
 }
 
 type SetMqttMappingResponse struct {
@@ -1536,11 +1544,12 @@ const file_quorumq_v1_mqtt_proto_rawDesc = "" +
 	"\x0ekafka_key_hash\x18\n" +
 	" \x01(\bR\fkafkaKeyHashB\b\n" +
 	"\x06targetB\x06\n" +
-	"\x04_qos\"\x8c\x01\n" +
+	"\x04_qos\"\xac\x01\n" +
 	"\x15SetMqttMappingRequest\x121\n" +
 	"\amapping\x18\x01 \x01(\v2\x17.quorumq.v1.MqttMappingR\amapping\x12&\n" +
 	"\x0fallow_data_loss\x18\x02 \x01(\bR\rallowDataLoss\x12\x18\n" +
-	"\aconsent\x18\x03 \x01(\fR\aconsent\"K\n" +
+	"\aconsent\x18\x03 \x01(\fR\aconsent\x12\x1e\n" +
+	"\vmust_be_new\x18\x04 \x01(\bR\tmustBeNew\"K\n" +
 	"\x16SetMqttMappingResponse\x121\n" +
 	"\amapping\x18\x01 \x01(\v2\x17.quorumq.v1.MqttMappingR\amapping\"g\n" +
 	"\x18DeleteMqttMappingRequest\x121\n" +

@@ -892,6 +892,8 @@ type SetPolicyRequest struct {
 	ValidateOnly  bool                   `protobuf:"varint,2,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
 	AllowDataLoss bool                   `protobuf:"varint,3,opt,name=allow_data_loss,json=allowDataLoss,proto3" json:"allow_data_loss,omitempty"`
 	Consent       []byte                 `protobuf:"bytes,4,opt,name=consent,proto3" json:"consent,omitempty"`
+	Expected      *Policy                `protobuf:"bytes,5,opt,name=expected,proto3,oneof" json:"expected,omitempty"`
+	MustBeNew     bool                   `protobuf:"varint,6,opt,name=must_be_new,json=mustBeNew,proto3" json:"must_be_new,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -952,6 +954,20 @@ func (x *SetPolicyRequest) GetConsent() []byte {
 		return x.Consent
 	}
 	return nil
+}
+
+func (x *SetPolicyRequest) GetExpected() *Policy {
+	if x != nil {
+		return x.Expected
+	}
+	return nil
+}
+
+func (x *SetPolicyRequest) GetMustBeNew() bool {
+	if x != nil {
+		return x.MustBeNew
+	}
+	return false
 }
 
 type SetPolicyResponse struct {
@@ -1994,12 +2010,15 @@ const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"\x14unexamined_resources\x18\f \x01(\rR\x13unexaminedResources\x12#\n" +
 	"\rheld_messages\x18\r \x01(\x04R\fheldMessages\x12\x18\n" +
 	"\aconsent\x18\x0e \x01(\fR\aconsent\x12+\n" +
-	"\x11unlimited_consent\x18\x0f \x01(\fR\x10unlimitedConsent\"\xa5\x01\n" +
+	"\x11unlimited_consent\x18\x0f \x01(\fR\x10unlimitedConsent\"\x87\x02\n" +
 	"\x10SetPolicyRequest\x12*\n" +
 	"\x06policy\x18\x01 \x01(\v2\x12.quorumq.v1.PolicyR\x06policy\x12#\n" +
 	"\rvalidate_only\x18\x02 \x01(\bR\fvalidateOnly\x12&\n" +
 	"\x0fallow_data_loss\x18\x03 \x01(\bR\rallowDataLoss\x12\x18\n" +
-	"\aconsent\x18\x04 \x01(\fR\aconsent\"\x9b\x01\n" +
+	"\aconsent\x18\x04 \x01(\fR\aconsent\x123\n" +
+	"\bexpected\x18\x05 \x01(\v2\x12.quorumq.v1.PolicyH\x00R\bexpected\x88\x01\x01\x12\x1e\n" +
+	"\vmust_be_new\x18\x06 \x01(\bR\tmustBeNewB\v\n" +
+	"\t_expected\"\x9b\x01\n" +
 	"\x11SetPolicyResponse\x12*\n" +
 	"\x06policy\x18\x01 \x01(\v2\x12.quorumq.v1.PolicyR\x06policy\x12\x18\n" +
 	"\aexisted\x18\x02 \x01(\bR\aexisted\x125\n" +
@@ -2164,47 +2183,48 @@ var file_quorumq_v1_policies_proto_depIdxs = []int32{
 	5,  // 6: quorumq.v1.Policy.earlier_ttls:type_name -> quorumq.v1.EarlierTtl
 	6,  // 7: quorumq.v1.PolicyImpact.resources:type_name -> quorumq.v1.ResourceImpact
 	4,  // 8: quorumq.v1.SetPolicyRequest.policy:type_name -> quorumq.v1.Policy
-	4,  // 9: quorumq.v1.SetPolicyResponse.policy:type_name -> quorumq.v1.Policy
-	7,  // 10: quorumq.v1.SetPolicyResponse.impact:type_name -> quorumq.v1.PolicyImpact
-	7,  // 11: quorumq.v1.DeletePolicyResponse.impact:type_name -> quorumq.v1.PolicyImpact
-	4,  // 12: quorumq.v1.ListPoliciesResponse.policies:type_name -> quorumq.v1.Policy
-	3,  // 13: quorumq.v1.GetEffectiveSettingsResponse.settings:type_name -> quorumq.v1.PolicySettings
-	20, // 14: quorumq.v1.GetEffectiveSettingsResponse.sources:type_name -> quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry
-	24, // 15: quorumq.v1.PreviewAlterationRequest.topic:type_name -> quorumq.v1.AlterTopicRequest
-	25, // 16: quorumq.v1.PreviewAlterationRequest.subscription:type_name -> quorumq.v1.AlterSubscriptionRequest
-	7,  // 17: quorumq.v1.PreviewAlterationResponse.impact:type_name -> quorumq.v1.PolicyImpact
-	26, // 18: quorumq.v1.PreviewRemovalRequest.seek:type_name -> quorumq.v1.SeekRequest
-	27, // 19: quorumq.v1.PreviewRemovalRequest.purge:type_name -> quorumq.v1.PurgeRequest
-	28, // 20: quorumq.v1.PreviewRemovalRequest.purge_queue:type_name -> quorumq.v1.PurgeQueueRequest
-	29, // 21: quorumq.v1.PreviewRemovalRequest.delete_queue:type_name -> quorumq.v1.DeleteQueueRequest
-	30, // 22: quorumq.v1.PreviewRemovalRequest.delete_topic:type_name -> quorumq.v1.DeleteTopicRequest
-	31, // 23: quorumq.v1.PreviewRemovalRequest.delete_subscription:type_name -> quorumq.v1.DeleteSubscriptionRequest
-	32, // 24: quorumq.v1.PreviewRemovalRequest.delete_records:type_name -> quorumq.v1.DeleteRecordsRequest
-	33, // 25: quorumq.v1.PreviewRemovalRequest.delete_consumer_group:type_name -> quorumq.v1.DeleteConsumerGroupRequest
-	34, // 26: quorumq.v1.PreviewRemovalRequest.delete_mqtt_session:type_name -> quorumq.v1.DeleteMqttSessionRequest
-	35, // 27: quorumq.v1.PreviewRemovalRequest.cancel_records:type_name -> quorumq.v1.CancelRecordsRequest
-	36, // 28: quorumq.v1.PreviewRemovalRequest.redrive:type_name -> quorumq.v1.RedriveRequest
-	37, // 29: quorumq.v1.PreviewRemovalRequest.delete_retained_messages:type_name -> quorumq.v1.DeleteRetainedMessagesRequest
-	38, // 30: quorumq.v1.PreviewRemovalRequest.delete_mqtt_mapping:type_name -> quorumq.v1.DeleteMqttMappingRequest
-	7,  // 31: quorumq.v1.PreviewRemovalResponse.impact:type_name -> quorumq.v1.PolicyImpact
-	2,  // 32: quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry.value:type_name -> quorumq.v1.SettingSource
-	8,  // 33: quorumq.v1.PolicyService.SetPolicy:input_type -> quorumq.v1.SetPolicyRequest
-	10, // 34: quorumq.v1.PolicyService.DeletePolicy:input_type -> quorumq.v1.DeletePolicyRequest
-	12, // 35: quorumq.v1.PolicyService.ListPolicies:input_type -> quorumq.v1.ListPoliciesRequest
-	14, // 36: quorumq.v1.PolicyService.GetEffectiveSettings:input_type -> quorumq.v1.GetEffectiveSettingsRequest
-	16, // 37: quorumq.v1.PolicyService.PreviewAlteration:input_type -> quorumq.v1.PreviewAlterationRequest
-	18, // 38: quorumq.v1.PolicyService.PreviewRemoval:input_type -> quorumq.v1.PreviewRemovalRequest
-	9,  // 39: quorumq.v1.PolicyService.SetPolicy:output_type -> quorumq.v1.SetPolicyResponse
-	11, // 40: quorumq.v1.PolicyService.DeletePolicy:output_type -> quorumq.v1.DeletePolicyResponse
-	13, // 41: quorumq.v1.PolicyService.ListPolicies:output_type -> quorumq.v1.ListPoliciesResponse
-	15, // 42: quorumq.v1.PolicyService.GetEffectiveSettings:output_type -> quorumq.v1.GetEffectiveSettingsResponse
-	17, // 43: quorumq.v1.PolicyService.PreviewAlteration:output_type -> quorumq.v1.PreviewAlterationResponse
-	19, // 44: quorumq.v1.PolicyService.PreviewRemoval:output_type -> quorumq.v1.PreviewRemovalResponse
-	39, // [39:45] is the sub-list for method output_type
-	33, // [33:39] is the sub-list for method input_type
-	33, // [33:33] is the sub-list for extension type_name
-	33, // [33:33] is the sub-list for extension extendee
-	0,  // [0:33] is the sub-list for field type_name
+	4,  // 9: quorumq.v1.SetPolicyRequest.expected:type_name -> quorumq.v1.Policy
+	4,  // 10: quorumq.v1.SetPolicyResponse.policy:type_name -> quorumq.v1.Policy
+	7,  // 11: quorumq.v1.SetPolicyResponse.impact:type_name -> quorumq.v1.PolicyImpact
+	7,  // 12: quorumq.v1.DeletePolicyResponse.impact:type_name -> quorumq.v1.PolicyImpact
+	4,  // 13: quorumq.v1.ListPoliciesResponse.policies:type_name -> quorumq.v1.Policy
+	3,  // 14: quorumq.v1.GetEffectiveSettingsResponse.settings:type_name -> quorumq.v1.PolicySettings
+	20, // 15: quorumq.v1.GetEffectiveSettingsResponse.sources:type_name -> quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry
+	24, // 16: quorumq.v1.PreviewAlterationRequest.topic:type_name -> quorumq.v1.AlterTopicRequest
+	25, // 17: quorumq.v1.PreviewAlterationRequest.subscription:type_name -> quorumq.v1.AlterSubscriptionRequest
+	7,  // 18: quorumq.v1.PreviewAlterationResponse.impact:type_name -> quorumq.v1.PolicyImpact
+	26, // 19: quorumq.v1.PreviewRemovalRequest.seek:type_name -> quorumq.v1.SeekRequest
+	27, // 20: quorumq.v1.PreviewRemovalRequest.purge:type_name -> quorumq.v1.PurgeRequest
+	28, // 21: quorumq.v1.PreviewRemovalRequest.purge_queue:type_name -> quorumq.v1.PurgeQueueRequest
+	29, // 22: quorumq.v1.PreviewRemovalRequest.delete_queue:type_name -> quorumq.v1.DeleteQueueRequest
+	30, // 23: quorumq.v1.PreviewRemovalRequest.delete_topic:type_name -> quorumq.v1.DeleteTopicRequest
+	31, // 24: quorumq.v1.PreviewRemovalRequest.delete_subscription:type_name -> quorumq.v1.DeleteSubscriptionRequest
+	32, // 25: quorumq.v1.PreviewRemovalRequest.delete_records:type_name -> quorumq.v1.DeleteRecordsRequest
+	33, // 26: quorumq.v1.PreviewRemovalRequest.delete_consumer_group:type_name -> quorumq.v1.DeleteConsumerGroupRequest
+	34, // 27: quorumq.v1.PreviewRemovalRequest.delete_mqtt_session:type_name -> quorumq.v1.DeleteMqttSessionRequest
+	35, // 28: quorumq.v1.PreviewRemovalRequest.cancel_records:type_name -> quorumq.v1.CancelRecordsRequest
+	36, // 29: quorumq.v1.PreviewRemovalRequest.redrive:type_name -> quorumq.v1.RedriveRequest
+	37, // 30: quorumq.v1.PreviewRemovalRequest.delete_retained_messages:type_name -> quorumq.v1.DeleteRetainedMessagesRequest
+	38, // 31: quorumq.v1.PreviewRemovalRequest.delete_mqtt_mapping:type_name -> quorumq.v1.DeleteMqttMappingRequest
+	7,  // 32: quorumq.v1.PreviewRemovalResponse.impact:type_name -> quorumq.v1.PolicyImpact
+	2,  // 33: quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry.value:type_name -> quorumq.v1.SettingSource
+	8,  // 34: quorumq.v1.PolicyService.SetPolicy:input_type -> quorumq.v1.SetPolicyRequest
+	10, // 35: quorumq.v1.PolicyService.DeletePolicy:input_type -> quorumq.v1.DeletePolicyRequest
+	12, // 36: quorumq.v1.PolicyService.ListPolicies:input_type -> quorumq.v1.ListPoliciesRequest
+	14, // 37: quorumq.v1.PolicyService.GetEffectiveSettings:input_type -> quorumq.v1.GetEffectiveSettingsRequest
+	16, // 38: quorumq.v1.PolicyService.PreviewAlteration:input_type -> quorumq.v1.PreviewAlterationRequest
+	18, // 39: quorumq.v1.PolicyService.PreviewRemoval:input_type -> quorumq.v1.PreviewRemovalRequest
+	9,  // 40: quorumq.v1.PolicyService.SetPolicy:output_type -> quorumq.v1.SetPolicyResponse
+	11, // 41: quorumq.v1.PolicyService.DeletePolicy:output_type -> quorumq.v1.DeletePolicyResponse
+	13, // 42: quorumq.v1.PolicyService.ListPolicies:output_type -> quorumq.v1.ListPoliciesResponse
+	15, // 43: quorumq.v1.PolicyService.GetEffectiveSettings:output_type -> quorumq.v1.GetEffectiveSettingsResponse
+	17, // 44: quorumq.v1.PolicyService.PreviewAlteration:output_type -> quorumq.v1.PreviewAlterationResponse
+	19, // 45: quorumq.v1.PolicyService.PreviewRemoval:output_type -> quorumq.v1.PreviewRemovalResponse
+	40, // [40:46] is the sub-list for method output_type
+	34, // [34:40] is the sub-list for method input_type
+	34, // [34:34] is the sub-list for extension type_name
+	34, // [34:34] is the sub-list for extension extendee
+	0,  // [0:34] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_policies_proto_init() }
@@ -2217,6 +2237,7 @@ func file_quorumq_v1_policies_proto_init() {
 	file_quorumq_v1_queues_proto_init()
 	file_quorumq_v1_policies_proto_msgTypes[0].OneofWrappers = []any{}
 	file_quorumq_v1_policies_proto_msgTypes[2].OneofWrappers = []any{}
+	file_quorumq_v1_policies_proto_msgTypes[5].OneofWrappers = []any{}
 	file_quorumq_v1_policies_proto_msgTypes[6].OneofWrappers = []any{}
 	file_quorumq_v1_policies_proto_msgTypes[8].OneofWrappers = []any{}
 	file_quorumq_v1_policies_proto_msgTypes[11].OneofWrappers = []any{

@@ -102,13 +102,19 @@ class Policies(ServiceCalls):
         validate_only: bool = False,
         allow_data_loss: bool = False,
         consent: bytes = b"",
+        expected: pb.Policy | None = None,
     ) -> pb.SetPolicyResponse:
-        """Works like `set_policy` for a Policy message, such as one from `list_policies`."""
+        """Works like `set_policy` for a Policy message, such as one from `list_policies`.
+
+        With `expected`, the policy as it was listed, it raises FailedPrecondition if somebody else
+        has changed or deleted the policy since.
+        """
         request = pb.SetPolicyRequest(
             policy=policy,
             validate_only=validate_only,
             allow_data_loss=allow_data_loss,
             consent=consent,
+            expected=expected,
         )
         return await self._call(methods.SET_POLICY, request)
 

@@ -15,6 +15,7 @@ from cluster.controller.model import OperationKind
 from node.api.access import dead_letter_rights
 from node.api.access.admission import AS_REFUSALS, Admission, Q, R, Serve
 from node.api.access.authors import authorship_of
+from node.api.access.queue_rights import forwarding_rights
 from node.api.access.rules import (
     ADMIN_CLUSTER,
     ALTER_CLUSTER,
@@ -46,8 +47,13 @@ from node.api.topics.topology import TopologyApi
 from node.base.rpc.call import Deadline
 from node.delivery.dead_letters.selection import decode_arguments
 from node.messaging.routing.barrier import TopologyBarrier
+from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_access import FRESH_S
+from node.store.metadata.partition_router import full_name
+from node.store.metadata.topics.declared_changes import ROUTE_PATHS
+from node.store.metadata.topics.model import namespace_of
 from quorumq.v1 import admin_pb2 as pb
+from quorumq.v1.queues_pb2 import DeclareQueueRequest
 
 _DESCRIBE_TOPIC = AccessRule(Action.DESCRIBE)
 _DELETE_RECORDS = AccessRule(Action.DELETE)
@@ -73,6 +79,7 @@ class AdminApi:
         self._catalog = admission.catalog
         self._catch_up = service.topology.catch_up
         self._sources_of = partial(sources_of, admission.catalog, service.dead_letters)
+        self._disconnect = connections.disconnect_session
         self.list_connections = connections.list_connections
         self.list_consumers = connections.list_consumers
         self.describe_connection = connections.describe_connection
@@ -137,7 +144,7 @@ class AdminApi:
         self.alter_subscription = change(
             "AlterSubscription",
             self._guarded(subscriptions.alter_subscription),
-            *ALTER_SUBSCRIPTION_RULES,
+            *alter_subscription_rules(self._catalog),
         )
         self.delete_subscription = change(
             "DeleteSubscription",
@@ -157,7 +164,8 @@ class AdminApi:
         self.list_leases = query("ListLeases", consumers.list_leases, DESCRIBE_SUBSCRIPTION)
         self.release_leases = change("ReleaseLeases", consumers.release_leases, _ADMIN_SUBSCRIPTION)
         self.list_sessions = query("ListSessions", consumers.list_sessions, DESCRIBE_SUBSCRIPTION)
-        self.kick_session = change("KickSession", consumers.kick_session, _ADMIN_SUBSCRIPTION)
+        kick_session = partial(consumers.kick_session, disconnect=self._disconnect)
+        self.kick_session = change("KickSession", kick_session, _ADMIN_SUBSCRIPTION)
         self.seek = change("Seek", subscriptions.seek, _ADMIN_SUBSCRIPTION)
         self.purge = change("Purge", self._guarded(partial(_purge, service)), _ADMIN_SUBSCRIPTION)
         self.browse_records = admission.download("BrowseRecords", records.browse_records, CONSUME)
@@ -379,9 +387,23 @@ def _alter_topic_rule(
     yield from AccessRule(Action.ALTER if only_grows else Action.ADMIN, "name")(request, context)
 
 
+def alter_subscription_rules(catalog: TopicCatalog) -> tuple[Rule, ...]:
+    def route_rule(
+        request: pb.AlterSubscriptionRequest, context: RequestContext
+    ) -> Iterator[Permission]:
+        if any(path in ROUTE_PATHS for path in request.update_mask.paths):
+            name = full_name(context.qualify(request.topic))
+            topic = catalog.topic_by_name(name)
+            row = topic and catalog.subscription_by_name(topic.number, request.name)
+            policy = pb.SubscriptionConfig.FromString(row.settings).policy if row else None
+            declaration = DeclareQueueRequest(config=request.config.declared, policy=policy)
+            yield from forwarding_rights(catalog, namespace_of(name), declaration)
+
+    return _DEFINE_SUBSCRIPTION, _DEAD_LETTER_TARGET, route_rule
+
+
 # The preview of a change needs the same rights as the change.
 ALTER_TOPIC_RULES = AccessRule(None, "name"), _alter_topic_rule
-ALTER_SUBSCRIPTION_RULES = _DEFINE_SUBSCRIPTION, _DEAD_LETTER_TARGET
 REMOVAL_RULES: dict[str, tuple[Rule, ...]] = {  # by the fields of PreviewRemovalRequest
     "seek": (_ADMIN_SUBSCRIPTION,),
     "purge": (_ADMIN_SUBSCRIPTION,),

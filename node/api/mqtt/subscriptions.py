@@ -241,6 +241,7 @@ class Subscriptions:
             share.member = await self.parts.shares.join(
                 access.namespace, options.filter, share, access.context
             )
+            access.context.client.leases_from(share.member.source)
             self._shares[options.filter] = share
             if self.deliveries.shared_prefetch is None and len(self._queues()) > 1:
                 self.deliveries.shared_prefetch = SharedPrefetch(self._queues)

@@ -190,6 +190,7 @@ class ConsumingApi:
             except BaseException:
                 ticket.__exit__()
                 raise
+            context.client.leases_from(source)
             consumption = Consumption(source, receiver, ticket, self._quotas)
             try:
                 await source.attach(consumption, is_exclusive=is_exclusive, options=options)
@@ -217,6 +218,7 @@ class ConsumingApi:
                 if successor is not source:  # The queue has turned out to have message groups.
                     source = successor
                     message, ready = await source.take()
+            context.client.leases_from(source)
             if message is not None and context.authorizer is not None:
                 self._quotas.charge(context.principal, Traffic.CONSUME, message.record.ByteSize())
             return source, message, ready

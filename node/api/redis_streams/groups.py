@@ -38,6 +38,7 @@ from node.delivery.redis_groups.service import (
     StepReply,
     WaitQueue,
 )
+from node.delivery.redis_groups.views import session_id_of
 from node.log.redis_streams.pages import UNRESERVED_BYTES_MAX, ReplyRoom
 from node.partition.redis_groups.group import PENDING_LEASE_ID
 from node.partition.redis_groups.ids import add_ids, columns_of, id_message, id_of, ids_of
@@ -282,7 +283,9 @@ class StreamGroupApi:
         with AS_REFUSALS, await self._admission.admit("Pull", context) as ticket:
             async for read in paced(reads):
                 await self._authorize(ticket, read.ref, Action.CONSUME)
-                context.client.poll(full_name(context.qualify(read.ref.topic)), read.ref.name)
+                topic = full_name(context.qualify(read.ref.topic))
+                polled = context.client.poll(topic, read.ref.name)
+                polled.session_id = session_id_of(read.step.consumer)
                 try:
                     await self._resolve(read.ref, context)
                 except RequestRefused as refused:

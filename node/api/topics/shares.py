@@ -6,13 +6,15 @@ this module adds the rights, the quota and the group's settings.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.rules import CONSUME, own_session
 from node.api.access.ticket import Ticket
+from node.api.admin.connections.activity import ClientActivity
 from node.api.auth.permissions import Action, Permission
 from node.api.auth.quotas import Traffic
 from node.api.context import RequestContext
@@ -22,6 +24,7 @@ from node.base.work.pace import paced
 from node.delivery.kafka_groups.configs import GroupSettings, group_settings
 from node.delivery.queue.session.fetcher import FetchLimits, FetchSource, Leased, QueueFetcher
 from node.delivery.queue.session.held_ranges import Disposal, OffsetSettlement
+from node.delivery.queue.session.pull import sessions_of
 from node.delivery.service import ConsumeService
 from node.log.redis_streams.renaming import renaming_of
 from node.store.metadata.objects.group_records import stored_group
@@ -70,7 +73,9 @@ class ShareApi:
         with AS_REFUSALS, await self._admission.admit("ShareFetch", context) as ticket:
             await self._admission.authorize(ticket, request, own_session)
             fetcher = self._service.fetcher(request.session_id, client_id)
-        return ShareConsumer(self._service, self._admission, fetcher, group, member_id)
+        return ShareConsumer(
+            self._service, self._admission, fetcher, group, member_id, context.client
+        )
 
 
 @dataclass(eq=False, repr=False)
@@ -85,6 +90,7 @@ class ShareConsumer:
     _fetcher: QueueFetcher
     _group: str
     _member_id: str
+    _client: ClientActivity
 
     def __post_init__(self) -> None:
         self._catalog = self._admission.catalog
@@ -94,7 +100,10 @@ class ShareConsumer:
         self.settle = self._fetcher.settle
         self.leader_of = self._fetcher.leader_of
         self.stop_waiting = self._fetcher.stop_waiting
-        self.close = self._fetcher.close
+
+    def close(self, *, is_interrupted: bool) -> asyncio.Task[Any] | None:
+        """Works like `QueueFetcher.close`. An operator's eviction is an interruption too."""
+        return self._fetcher.close(is_interrupted=is_interrupted or self._client.is_evicted)
 
     @property
     def settings(self) -> GroupSettings:
@@ -190,6 +199,7 @@ class ShareConsumer:
                 polled = context.client.poll(name, self._key)
                 polled.group = self._group
                 polled.member_id = self._member_id
+                polled.session_id = sessions_of(self._fetcher.caller).removesuffix("/")
             await ticket.guard(serve)
 
     def _keep(self, fetched: Sequence[FetchSource]) -> None:

@@ -33,9 +33,10 @@ def merged(old: M, new: M, mask: FieldMask | None) -> M:
     for path in paths:
         if path not in old.DESCRIPTOR.fields_by_name:
             raise bad_request("update_mask", f"{path!r} is no field of {old.DESCRIPTOR.name}")
-    for name in paths or [field.name for field, _ in new.ListFields()]:
+    given = [field.name for field, _ in new.ListFields()]
+    for name in paths or given:
         result.ClearField(name)
-        if new.HasField(name):
+        if name in given:
             result.MergeFrom(type(old)(**{name: getattr(new, name)}))
     return result
 

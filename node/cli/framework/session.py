@@ -132,6 +132,8 @@ def failed(error: QuorumqError, *, changes: bool) -> failures.CommandFailed:
         f"{name}: {problem}" for name, problem in error.violations if problem not in error.message
     )
     message = f"{error.message} ({violations})" if violations else error.message
+    for path, _ in error.violations:
+        message = message.replace(f"{path}: ", f"{_option_for(path)}: ")
     reason = error.reason
     code = None
     if error.reason in _UNAVAILABLE:
@@ -144,6 +146,16 @@ def failed(error: QuorumqError, *, changes: bool) -> failures.CommandFailed:
     elif isinstance(error, ACCESS_ERRORS) and changes and not error.outcome_known:
         code = failures.OUTCOME_UNKNOWN
     return failures.CommandFailed(reason, with_flags(message), exit_code=code)
+
+
+def _option_for(path: str) -> str:
+    """Returns the running command's option for a field of a request, or else the field's path."""
+    context = click.get_current_context(silent=True)
+    name = path.rpartition(".")[2]
+    for parameter in context.command.params if context and name != path else ():
+        if isinstance(parameter, click.Option) and parameter.name == name:
+            return max(parameter.opts, key=len)
+    return path
 
 
 yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Awaitable, Callable
 from contextlib import redirect_stdout
+from copy import deepcopy
 from typing import Any, TypeVar
 
 import click
@@ -139,10 +140,13 @@ def set_policy(dead_letter_queue: str | None, dry_run: bool, yes: bool, **given:
 @_safeguards
 def set_matching(rule: str, dry_run: bool, yes: bool, **named: Any) -> None:
     """Change which types of queues a policy skips. Asks first if that would delete data."""
-    policy = _find(**named)
+    listed = _find(**named)
+    policy = deepcopy(listed)
     policy.matching = POLICY_MATCHINGS[rule]
     response = _change(
-        lambda client, **how: client.policies.put_policy(policy, **how), dry_run=dry_run, yes=yes
+        lambda client, **how: client.policies.put_policy(policy, expected=listed, **how),
+        dry_run=dry_run,
+        yes=yes,
     )
     if not response.policy.matching:
         raise failures.CommandFailed("FEATURE_NOT_ENABLED", "upgrade all nodes first")

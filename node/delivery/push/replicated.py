@@ -13,7 +13,7 @@ import asyncio
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 
 from cluster.loop_pass import Stage, running_pass
@@ -162,6 +162,9 @@ class ReplicatedSource:
             return "", 0
         unanswered = sum(count - holdings.confirmed for holdings, count in shared.settlements())
         return shared.consumer.session_id, shared.delivered + unanswered
+
+    def interrupting(self) -> AbstractContextManager[None]:
+        return nullcontext() if self._shared is None else self._shared.interrupting()
 
     def is_standby(self, receiver: PushReceiver) -> bool:
         return self._rotation.is_standby(receiver)

@@ -94,6 +94,7 @@ class SharedSession:
         self.delivered = 0  # and not settled yet
         self._enlisted = 0  # those of them that a transaction is settling
         self.unsent = 0  # settlements
+        self._interruptions = 0  # connections that an operator is closing
         self.waits_until_ms = math.inf  # the wall time at which the buffer must be given back
         self.has_groups = False  # see ConsumerState.has_groups
         self.has_new_read_failure = False  # since the last `take_damage`
@@ -210,7 +211,7 @@ class SharedSession:
         """Queues settlements for `send_settlements`. Receipts of an ended session are ignored."""
         is_requeued = disposition in (Disposition.REQUEUE, Disposition.RETURN)
         action = ACTIONS[disposition]
-        if reason or headers:
+        if (reason or headers) and not (is_requeued and self._interruptions):
             action = detailed_action(disposition, reason, headers)
         for receipt in receipts:
             holdings = receipt.lease.holdings
@@ -240,6 +241,15 @@ class SharedSession:
         finally:
             self._enlisted -= records
             self.changed()
+
+    @contextmanager
+    def interrupting(self) -> Iterator[None]:
+        """Implements `LeasingSource.interrupting`."""
+        self._interruptions += 1
+        try:
+            yield
+        finally:
+            self._interruptions -= 1
 
     def forget(self, receipts: Sequence[LeaseReceipt]) -> None:
         """Stops counting records that a transaction has settled."""
@@ -308,6 +318,8 @@ class SharedSession:
             elif not holdings.awaits_quiet:
                 self.unsent -= len(holdings.unsent)
                 request = holdings.next_request(self.consumer.subscription_id)
+                if self._interruptions:
+                    request.is_interrupted = True
                 is_ack = not (request.returned or request.given_up)
                 plan = self._plan(holdings)
                 self.session.settlements.send(plan, is_ack=is_ack, may_defer=may_defer)

@@ -169,6 +169,9 @@ class LeasingSource(Protocol):
     def is_standby(self, receiver: PushReceiver) -> bool:
         """Returns whether another consumer of this source gets all of its messages."""
 
+    def interrupting(self) -> AbstractContextManager[None]:
+        """Makes the requeues that are sent while the block runs count as no failed attempts."""
+
 
 class ReadOnlySource:
     """The base of sources that read without leasing. Their receipts are ReadReceipts."""

@@ -138,6 +138,11 @@ class MovableSource:
     def leased(self) -> tuple[str, int]:
         return self._current.leased
 
+    @contextmanager
+    def interrupting(self) -> Iterator[None]:
+        with self._shared.interrupting(), self._current.interrupting():
+            yield
+
     def is_standby(self, receiver: PushReceiver) -> bool:
         return self._current.is_standby(receiver)
 

@@ -98,9 +98,8 @@ class ConsumerViews:
         records_by_lease = {
             i: queue.leases[i].bits.bit_count() for i in lease_ids if i in queue.leases
         }
-        outcomes = (
-            await leader.settle(release_request(records_by_lease)) if records_by_lease else b""
-        )
+        release = release_request(records_by_lease, is_interrupted=True)
+        outcomes = await leader.settle(release) if records_by_lease else b""
         results = zip(records_by_lease.values(), outcomes, strict=True)
         released = sum(count for count, outcome in results if outcome == SettlementOutcome.SETTLED)
         return pb.ReleaseLeasesResponse(released_records=redis_records + released)
@@ -164,6 +163,11 @@ class ConsumerViews:
         # The requested id is always included: its consumer may be attached without a session yet.
         session_ids = dict.fromkeys((request.session_id, *sessions))
         if request.message:
+            # In some queues, the end of a session would count as a failure of what it holds.
+            leases = [i for number in sessions.values() for i in leader.queue.leases_of[number]]
+            if leases:
+                released = leader.settle(release_request(leases, is_interrupted=True))
+                released.add_done_callback(asyncio.Future.exception)  # The kicks fail alike.
             kicks = [leader.kick(one, request.message) for one in session_ids]
             is_known = any(await asyncio.gather(*kicks))
         else:

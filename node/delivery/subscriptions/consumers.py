@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from node.base.rpc.call import Call, Deadline
@@ -15,9 +16,14 @@ from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.v1 import consume_pb2 as own
+from node.v1.connections_pb2 import SessionEviction
 from quorumq.v1 import admin_pb2 as pb
 
 RELEASES_MAX = 10_000
+_LOOKUP_S = 1.0
+
+# Closes the connections that use a session, and returns their number.
+Disconnect = Callable[[SessionEviction], Awaitable[int]]
 
 # These requests name the subscription in the field `name`, and the others in `subscription`.
 _ByName = (
@@ -142,32 +148,72 @@ class AdminConsumers:
         )
 
     async def kick_session(
-        self, request: pb.KickSessionRequest, call: Call
+        self,
+        request: pb.KickSessionRequest,
+        call: Call,
+        *,
+        disconnect: Disconnect,
     ) -> pb.KickSessionResponse:
         """Ends a session in all partitions. Raises RequestRefused with SESSION_NOT_FOUND, or
-        with OUTCOME_UNKNOWN if it may have survived in some."""
+        with OUTCOME_UNKNOWN if it may have survived in some.
+
+        Only the consumers of the native API learn that their session has ended. `disconnect` closes
+        the connections of the others first, which would else get the same records again at once.
+        """
         deadline = Deadline.of(call)
         topic, row = await subscription_of(self.access, request, deadline)
+        host = call.client_host() or "an unknown address"
+        why = f"an operator at {host} ended the session (KickSession)"
+        eviction = SessionEviction(
+            topic=topic.name, subscription=row.name, session_id=request.session_id, why=why, by=host
+        )
         members = await subscription_members(self.router, topic, row)
         if any(member.member_id == request.session_id for member, _ in members):
+            await disconnect(eviction)
             await self.groups.remove_member(row.name, request.session_id)
             return pb.KickSessionResponse()
-        host = call.client_host() or "an unknown address"
+        return await self._end_session(topic, row, eviction, disconnect, deadline)
+
+    async def _end_session(
+        self,
+        topic: Topic,
+        row: Subscription,
+        eviction: SessionEviction,
+        disconnect: Disconnect,
+        deadline: Deadline,
+    ) -> pb.KickSessionResponse:
         # A request without a message only looks the session up.
-        lookup = own.KickRequest(subscription_id=row.subscription_id, session_id=request.session_id)
-        kick = own.KickRequest(message=f"an operator at {host} ended the session (KickSession)")
+        lookup = own.KickRequest(
+            subscription_id=row.subscription_id, session_id=eviction.session_id
+        )
+        kick = own.KickRequest(message=eviction.why)
         kick.MergeFrom(lookup)
+        # A partition without a leader must leave time for the others.
+        within = Deadline(min(_LOOKUP_S, deadline.left_s() / 4))
+        before = await self.router.ask_all(topic.group_ids, self.views.kick, lookup, within)
+        found = {
+            group_id: answer
+            for group_id, answer in zip(topic.group_ids, before, strict=True)
+            if not isinstance(answer, RequestRefused)
+        }
+        is_late = any(isinstance(one, RequestRefused) and one.error.retriable for one in before)
+        disconnected = await disconnect(eviction) if found or is_late else 0
 
         async def ask(group_id: int) -> pb.KickSessionResponse:
-            looked_up = await self.router.ask(group_id, self.views.kick, lookup, deadline)
+            looked_up = found.get(group_id)
+            if looked_up is None:
+                looked_up = await self.router.ask(group_id, self.views.kick, lookup, deadline)
             with ignoring("SESSION_NOT_FOUND"):  # An attempt whose answer was lost has ended it.
-                return await self.router.ask(group_id, self.views.kick, kick, deadline)
+                kicked = await self.router.ask(group_id, self.views.kick, kick, deadline)
+                if not disconnected:  # Otherwise the connections have given back their records.
+                    return kicked
             return looked_up
 
         answers = await ask_all(topic.group_ids, ask)
         refusals = [answer for answer in answers if isinstance(answer, RequestRefused)]
         others = [refused for refused in refusals if refused.reason != "SESSION_NOT_FOUND"]
-        if len(refusals) == len(answers) and all(one.error.outcome_known for one in refusals):
+        is_refused = len(refusals) == len(answers) and not disconnected
+        if is_refused and all(one.error.outcome_known for one in refusals):
             raise (others or refusals)[0]  # nothing was done
         if others:
             text = f"the session may go on in some partitions: {others[0]}"

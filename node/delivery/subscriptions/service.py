@@ -32,6 +32,10 @@ from node.store.metadata.public_rows import subscription_info
 from node.store.metadata.read_only import id_in
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics import subscription_settings as settings
+from node.store.metadata.topics.declared_changes import (
+    with_declared_changes,
+    without_declared_paths,
+)
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.store.replica.progress import progress_of
 from quorumq.channel import R
@@ -154,8 +158,8 @@ class AdminSubscriptions:
         refuse_unknown_fields(request.config, "config")
         topic, row = await subscription_of(self.access, request, deadline)
         current = settings.with_defaults(row.kind, row.settings)
-        altered = merged(current, request.config, request.update_mask)
-        settings.refuse_declared_fields(altered, current)
+        if (mask := without_declared_paths(request.update_mask)) is not None:
+            settings.refuse_declared_fields(merged(current, request.config, mask), current)
         return topic, row
 
     def alter_command(
@@ -166,7 +170,9 @@ class AdminSubscriptions:
         row = self._row(subscription_id)
         old = pb.SubscriptionConfig(kind=pb.SubscriptionKind.Name(row.kind))
         old.MergeFromString(row.settings)
-        new = merged(old, request.config, request.update_mask)
+        topic = self.access.catalog.topic(row.topic)
+        partitions = 1 if topic is None else topic.partitions
+        new = with_declared_changes(old, request.config, request.update_mask, partitions=partitions)
         if new.kind != old.kind:
             raise settings.bad_config("config.kind", "is fixed at creation")
         for name in ("ordered_by_key", "message_groups"):

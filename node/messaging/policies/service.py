@@ -65,16 +65,39 @@ class PolicyService:
         policy = request.policy
         self.prepare(policy)
         await self.objects.refresh(deadline)
+        self._check_expectation(request)
         former = self._stored(policy)
         old = former.settings if former else None
         self.tiering.check_limits(old, policy.settings, "policy.settings")
         existed = self._row_of(policy) is not None
         successors, impact = await self._check_change(request, policy, deadline)
+
+        def put(request_id: int) -> PutObject | None:
+            self._check_expectation(request)  # The estimate may have taken seconds.
+            return self._put(policy, request_id)
+
         if not request.validate_only:
             await self._pass_on_history(policy, successors, deadline)
-            await self.objects.write(partial(self._put, policy), deadline)
+            await self.objects.write(put, deadline)
             await self.spread()
         return pb.SetPolicyResponse(policy=policy, existed=existed, impact=impact)
+
+    def _check_expectation(self, request: pb.SetPolicyRequest) -> None:
+        """Refuses to replace a policy that the caller has not seen, or to bring a deleted one
+        back. A request that has taken effect passes again, so that it can be repeated."""
+        name = request.policy.name
+        stored = self._stored(request.policy)
+        if stored is None:
+            if request.HasField("expected"):
+                raise RequestRefused("OPERATION_CONFLICT", f"policy {name} has been deleted")
+            return
+        current = _definition(stored)
+        if current == _definition(request.policy):
+            return
+        if request.must_be_new:
+            raise RequestRefused("ALREADY_EXISTS", f"there is already a policy {name}")
+        if request.HasField("expected") and current != _definition(request.expected):
+            raise RequestRefused("OPERATION_CONFLICT", f"policy {name} has changed meanwhile")
 
     async def delete(
         self, request: pb.DeletePolicyRequest, deadline: Deadline
@@ -191,6 +214,15 @@ class PolicyService:
             _refuse_if_full(policies_of(self._catalog).policies, policy)
         kind, name = identity_of(policy)
         return PutObject.over(row, kind, name, value, request_id)
+
+
+def _definition(policy: pb.Policy) -> pb.Policy:
+    """Returns what a user has defined of a policy."""
+    defined = deepcopy(policy)
+    clear_scope(defined)
+    defined.settings.SetInParent()  # Absent settings equal empty ones.
+    defined.matching = defined.matching or pb.POLICY_MATCHING_NATIVE
+    return defined
 
 
 def _refuse_if_full(policies: Collection[pb.Policy], new: pb.Policy) -> None:

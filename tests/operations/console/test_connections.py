@@ -170,7 +170,7 @@ async def test_closing_a_poller_returns_what_it_has_not_settled(cluster, client,
         assert (await client.routing.get_queue(name)).ready_messages == 1
 
 
-async def test_closing_a_kafka_member_removes_it_from_its_group(cluster, client):
+async def test_a_kafka_member_is_removed_with_its_connection(cluster, client):
     await client.admin.create_topic("clicks")
     settings = {"bootstrap.servers": cluster.kafka_bootstrap, "client.id": "tracker"}
     producer = Producer(settings)
@@ -192,5 +192,12 @@ async def test_closing_a_kafka_member_removes_it_from_its_group(cluster, client)
         await client.admin.close_connection(found.connection.connection_id)
         sessions = await client.admin.list_sessions("clicks", found.subscription)
         assert found.session_id not in [one.session_id for one in sessions]
+
+        while not (sessions := await client.admin.list_sessions("clicks", found.subscription)):
+            await asyncio.to_thread(member.poll, 0.2)
+        rejoined = (await consumer_of(client, group="a@b")).connection
+        await client.admin.kick_session("clicks", found.subscription, sessions[0].session_id)
+        with pytest.raises(NotFound):
+            await client.admin.describe_connection(rejoined.connection_id)
     finally:
         await asyncio.to_thread(member.close)

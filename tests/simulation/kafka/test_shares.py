@@ -99,10 +99,10 @@ async def test_a_lock_expires_unless_it_is_renewed_and_then_settles_nothing(scen
     assert await a.acknowledge((0, 0, ACCEPT)) == "NONE"
     # The node cannot know that an operator has ended this lease, so the leader must refuse.
     (lease,) = await scene.admin.list_leases(TOPIC, GROUP)
-    await scene.admin.kick_session(TOPIC, GROUP, "b")
-    assert (lease.ranges[0].first, await a.counts()) == (1, {1: 3})
+    await scene.admin.release_leases(TOPIC, GROUP, session_id="b")
+    assert (lease.ranges[0].first, await a.counts()) == (1, {1: 2})  # It is no failure.
     assert await b.acknowledge((1, 1, ACCEPT)) == "INVALID_RECORD_STATE"
-    assert await a.counts((1, 1, RELEASE)) == {1: 4}
+    assert await a.counts((1, 1, RELEASE)) == {1: 3}
 
 
 @with_scene

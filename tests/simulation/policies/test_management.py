@@ -15,7 +15,13 @@ from tests.simulation.api.adapters import ANYONE, api_of, stored, with_api
 from tests.simulation.api.declared import Declared, declared, numbers
 from tests.simulation.api.letters import bind, create, keyed
 from tests.simulation.api.secured import refused
-from tests.simulation.policies.harness import delete_policy, effective, impact_of, set_policy
+from tests.simulation.policies.harness import (
+    delete_policy,
+    effective,
+    impact_of,
+    request_for,
+    set_policy,
+)
 
 
 async def listed(cluster, **fields):
@@ -250,3 +256,22 @@ async def test_an_alternate_exchange(cluster):
     await delete_policy(cluster)
     await publish(b"after")
     assert await queue.values() == [b"under the policy"]
+
+
+@with_api(nodes=1)
+async def test_a_policy_is_replaced_only_as_it_was_read(cluster):
+    api = api_of(cluster).policies
+    seen = (await set_policy(cluster, length_max=1)).policy
+    edit = request_for(length_max=2)
+    edit.expected.CopyFrom(seen)
+    for _ in range(2):  # A request may be repeated.
+        await api.set_policy(edit, ANYONE)
+    await set_policy(cluster, length_max=1, delivery_limit=7)
+    with refused("OPERATION_CONFLICT"):
+        await api.set_policy(edit, ANYONE)
+    with refused("ALREADY_EXISTS"):
+        await api.set_policy(pb.SetPolicyRequest(policy=seen, must_be_new=True), ANYONE)
+    await delete_policy(cluster)
+    with refused("OPERATION_CONFLICT"):
+        await api.set_policy(edit, ANYONE)
+    assert await listed(cluster) == []

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from math import inf
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Protocol, cast
+from weakref import WeakSet
 
 from node.api.auth.permissions import Principal
 from node.base.records.sparse import is_dense, offset_deltas_of
@@ -19,6 +20,7 @@ from node.v1 import wire_pb2 as wire
 
 if TYPE_CHECKING:  # Commands import RequestContext, and must not load the broker for it.
     from node.delivery.consumer_stream import SessionRequest
+    from node.delivery.push.source import LeasingSource
     from node.delivery.queue.session.consume_session import ConsumeSession
 
 # A connection remembers this many of the sources that it polls, of its groups, and of its pulls.
@@ -48,6 +50,13 @@ class PolledSource:
     calls: int = 0  # in progress
     group: str = ""
     member_id: str = ""
+    # The id of a Redis consumer's session. For a share fetch, the ids begin with this and a slash.
+    session_id: str = ""
+
+    def has_session(self, session_id: str) -> bool:
+        if self.group:
+            return self.session_id == session_id.partition("/")[0]
+        return self.session_id == session_id
 
     def __enter__(self) -> PolledSource:
         self.calls += 1
@@ -107,6 +116,9 @@ class ClientActivity:
     # The least recently used source comes first.
     sources: dict[tuple[str, str], PolledSource] = field(default_factory=dict)
     leases: deque[PulledLease] | None = None  # None until needed; an empty deque takes 760 bytes
+    # The sources of replicated queues from which it has consumed, or None before the first.
+    leasing: WeakSet[LeasingSource] | None = None
+    is_evicted: bool = False  # An operator closes it, so its consumers have not failed.
     # A gRPC connection has no login, so admission calls this with its first restricted user.
     claim_slot: Callable[[str], Awaitable[None]] | None = None
 
@@ -141,6 +153,22 @@ class ClientActivity:
             yield
         finally:
             del self.streams[stream]
+
+    def leases_from(self, source: object) -> None:
+        """Remembers a message source, if it is that of a replicated queue."""
+        if hasattr(source, "leased"):
+            if self.leasing is None:
+                self.leasing = WeakSet()
+            self.leasing.add(cast("LeasingSource", source))
+
+    @contextmanager
+    def evicting(self) -> Iterator[None]:
+        """Keeps the messages that the connection gives back meanwhile from counting as failed."""
+        self.is_evicted = True
+        with ExitStack() as stack:
+            for source in list(self.leasing or ()):
+                stack.enter_context(source.interrupting())
+            yield
 
     def poll(self, topic: str, subscription: str = "") -> PolledSource:
         """Records a pull or a read. It truncates the names, which are not validated yet."""

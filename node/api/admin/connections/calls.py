@@ -19,6 +19,7 @@ from node.api.auth.permissions import Action, Permission
 from node.api.context import RequestContext
 from node.messaging.queues.replicated.directory import QueueDirectory
 from node.store.metadata.topics.names import escape
+from node.v1.connections_pb2 import SessionEviction
 from quorumq.v1 import connections_pb2 as pb
 
 __all__ = [
@@ -46,6 +47,10 @@ class ConnectionApi:
         self.list_consumers = query("ListConsumers", self._list_consumers, _FILTER)
         self.describe_connection = query("DescribeConnection", self._describe, AUTHENTICATED)
         self.close_connection = admission.change("CloseConnection", self._close, ADMIN_CLUSTER)
+
+    async def disconnect_session(self, eviction: SessionEviction) -> int:
+        """Closes the connections that use a session, and counts them. It checks no right."""
+        return await self._service.close_session(eviction)
 
     async def count_amqp(self, namespace: str) -> int:
         """Counts the connections to a virtual host on the nodes that answer. It checks no right."""

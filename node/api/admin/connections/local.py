@@ -26,8 +26,9 @@ from node.api.admin.connections.model import (
 )
 from node.api.auth.quotas import PrincipalQuotas, Traffic
 from node.base.rpc.call import Deadline
-from node.base.work.pace import pause_if_due
+from node.base.work.pace import paced, pause_if_due
 from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.names import escape
 from node.store.metadata.workers import worker_of
 from node.v1 import connections_pb2 as own
 from quorumq.v1 import connections_pb2 as pb
@@ -37,6 +38,8 @@ logger = logging.getLogger(__name__)
 DESCRIBED_CONSUMERS_MAX = 1_000
 CLOSE_S = 5.0
 _SOURCES_MAX = 5
+# In these, a session belongs to a call or a stream, which ends without its connection.
+_CALL_PROTOCOLS = ("grpc", "http", "sqs")
 _CONSUMER_FIELDS = [field.name for field in fields(ConsumerState)]
 
 # This returns the name of the queue that a topic and a subscription form, or an empty string.
@@ -132,6 +135,19 @@ class LocalConnections:
         except TaskGroupClosing:  # The node is closing all connections.
             return own.ConnectionEvicted()
 
+    async def close_session(self, request: own.SessionEviction) -> own.SessionEvicted:
+        """Closes each connection with a consumer in the session."""
+        name_queue = cache(self.queue_name)
+        evictions = [
+            own.ConnectionEviction(
+                connection_id=f"{self._prefix}{number}", why=request.why, by=request.by
+            )
+            async for number, connection in paced(list(self.table.snapshot().items()))
+            if _uses_session(connection, request, name_queue)
+        ]
+        await asyncio.gather(*map(self.close, evictions))
+        return own.SessionEvicted(connections=len(evictions))
+
     async def _close(self, request: own.ConnectionEviction) -> own.ConnectionEvicted:
         await self.table.refresh()
         if (found := self.find(request.connection_id)) is None:
@@ -149,7 +165,8 @@ class LocalConnections:
         refusals = await holdings.run(
             holdings.session_steps(connection.activity, request.why, deadline)
         )
-        await connection.evict(request.why)
+        with connection.activity.evicting():
+            await connection.evict(request.why)
         refusals += await holdings.run(holdings.release_steps(connection.activity, deadline))
         problem = refusals[0].error.message if refusals else ""
         return own.ConnectionEvicted(connection=info, problem=problem)
@@ -229,6 +246,30 @@ def _consumers_of(connection: LiveConnection, name_queue: QueueNamer) -> Iterato
         if consumer.topic and consumer.subscription and not consumer.queue:
             consumer.queue = name_queue(consumer.topic, consumer.subscription)
         yield consumer
+
+
+def _uses_session(
+    connection: LiveConnection, session: own.SessionEviction, name_queue: QueueNamer
+) -> bool:
+    if connection.protocol in _CALL_PROTOCOLS:
+        return False
+    activity = connection.activity
+    session_id = session.session_id
+    if any(source.leased[0] == session_id for source in activity.leasing or ()):
+        # The connection may only have used the source earlier.
+        queue = name_queue(session.topic, session.subscription)
+        return any(
+            consumer.topic == session.topic or (queue and consumer.queue == queue)
+            for consumer in connection.consumers()
+        )
+    for source, _ in activity.current_sources():
+        is_same = (source.topic, source.subscription) == (session.topic, session.subscription)
+        if is_same and source.has_session(session_id):
+            return True
+    return any(
+        (escape(group), member_id) == (session.subscription, session_id)
+        for group, member_id in activity.groups.items()
+    )
 
 
 def _source_name(consumer: ConsumerState) -> str:

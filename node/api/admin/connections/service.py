@@ -26,6 +26,7 @@ _DESCRIBE = peer_method(
     "connections.describe", pb.DescribeConnectionRequest, pb.DescribeConnectionResponse
 )
 _CLOSE = peer_method("connections.close", own.ConnectionEviction, own.ConnectionEvicted)
+_CLOSE_SESSION = peer_method("connections.close_session", own.SessionEviction, own.SessionEvicted)
 _ID = re.compile(r"([0-9]{1,19})-[0-9a-f]{6}-[0-9]{1,18}")  # node, start time, connection number
 _KEY = re.compile(r"-?[0-9]{1,18}(?: [0-9]{1,18}){3}")  # a SortKey of local.py, in a page token
 
@@ -43,6 +44,7 @@ class AdminConnections:
         cluster.calls.serve(_PAGE, local.page)
         cluster.calls.serve(_DESCRIBE, local.describe)
         cluster.calls.serve(_CLOSE, local.close)
+        cluster.calls.serve(_CLOSE_SESSION, local.close_session)
 
     async def list_connections(
         self, request: pb.ListConnectionsRequest
@@ -96,6 +98,23 @@ class AdminConnections:
             text = "the connection is closed, but what it held may stay so until it times out"
             raise RequestRefused("OUTCOME_UNKNOWN", f"{text}: {closed.problem}")
         return pb.CloseConnectionResponse(connection=closed.connection)
+
+    async def close_session(self, eviction: own.SessionEviction) -> int:
+        """Closes the connections that use a session, and returns their number. It skips the nodes
+        that do not answer, because the sessions of those must be able to end as well."""
+
+        async def ask(node_id: int) -> int:
+            try:
+                calls = self._cluster.calls
+                answer = await calls.ask_member(
+                    node_id, _CLOSE_SESSION, eviction, _ANSWER_TIMEOUT_S
+                )
+            except PeerError:
+                return 0
+            return answer.connections
+
+        alive = list(filter(self._cluster.is_alive, self._members_to_ask(0)))
+        return sum(await ask_each(alive, ask))
 
     async def _list(
         self,

@@ -115,7 +115,8 @@ class MqttAdminApi:
     async def _set_mapping(
         self, request: pb.SetMqttMappingRequest, context: RequestContext
     ) -> pb.SetMqttMappingResponse:
-        stored = await self._mappings.set(qualified(request.mapping, context), context)
+        mapping = qualified(request.mapping, context)
+        stored = await self._mappings.set(mapping, context, must_be_new=request.must_be_new)
         return pb.SetMqttMappingResponse(mapping=stored)
 
     async def _delete_mapping(

@@ -2,7 +2,7 @@
 
 import { openForm } from "../components/form.js";
 import { toast } from "../components/toasts.js";
-import { ApiError, policies } from "../lib/api.js";
+import { ApiError, admin, policies } from "../lib/api.js";
 import { plural, shortName, size, subscriptionLabel } from "../lib/format.js";
 import { html } from "../lib/ui.js";
 
@@ -28,15 +28,33 @@ export const ANY_NUMBER = {
   type: "switch",
 };
 
-/** Changes the settings of a topic or subscription, and asks first if that would delete data.
- * @param {Sparse<Api.PreviewAlterationRequest>} request
- * @param {(consent: string) => Promise<unknown>} change
+/** Changes the settings of topics or subscriptions, and asks first if that would delete data.
+ * @param {Sparse<Api.PreviewAlterationRequest>[]} requests
  * @param {string} name */
-export async function alterOrAsk(request, change, name, success = "Saved the settings.") {
-  const preview = async () => (await policies("PreviewAlteration", request)).impact;
-  const impact = await preview();
-  if (!impact.may_delete_data) impact.warnings = impact.resources = [];
-  return applyOrAsk({ preview, change }, impact, name, success);
+export async function alterOrAsk(requests, name, success = "Saved the settings.") {
+  if (!requests.length) return "Nothing was changed.";
+  /** @type {Action} */
+  const action = {
+    preview: () =>
+      Promise.all(requests.map(async (it) => (await policies("PreviewAlteration", it)).impact)),
+    async run(consents) {
+      for (const [index, { topic, subscription }] of requests.entries()) {
+        const consent = consents[index];
+        if (topic) await admin("AlterTopic", { ...topic, consent });
+        else await admin("AlterSubscription", { ...subscription, consent });
+      }
+      return success;
+    },
+  };
+  const impacts = await action.preview();
+  if (!impacts.some((it) => it.may_delete_data)) return action.run(impacts.map((it) => it.consent));
+  askForConsent(deletionWording(name), action, impacts);
+  return undefined;
+}
+
+/** @param {string} name */
+function deletionWording(name) {
+  return { title: "This change deletes data", confirmName: name, danger: true, submit: "Apply" };
 }
 
 /** @param {{preview: () => Promise<Api.PolicyImpact | undefined>,
@@ -56,9 +74,8 @@ export async function applyOrAsk({ preview, change }, impact, name, success) {
   const deletes = impact?.may_delete_data;
   if (!impact || !(deletes || impact.warnings.length || impact.resources.length))
     return action.run([impact?.consent ?? ""]);
-  const danger = { title: "This change deletes data", confirmName: name, danger: true };
-  const wording = deletes ? danger : { title: "Check this change" };
-  askForConsent({ ...wording, submit: "Apply" }, action, [impact]);
+  const wording = deletes ? deletionWording(name) : { title: "Check this change", submit: "Apply" };
+  askForConsent(wording, action, [impact]);
   return undefined;
 }
 
@@ -93,6 +110,7 @@ export function askForConsent(wording, action, impacts, isRepeated = false) {
   ];
   openForm({
     ...wording,
+    isPreview: true,
     explanation: lines.filter(Boolean).map((line) => html`${line}<br />`),
     fields: isRepeated ? [ANY_NUMBER] : [],
     async run({ any_number }) {

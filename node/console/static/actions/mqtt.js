@@ -1,8 +1,8 @@
 // Creates MQTT mappings, and deletes them, sessions and retained messages.
 
 import { openForm } from "../components/form.js";
-import { mqtt, policies } from "../lib/api.js";
-import { applyOrAsk, confirmRemoval } from "./impact.js";
+import { mqtt } from "../lib/api.js";
+import { confirmRemoval } from "./impact.js";
 
 /** @param {Api.MqttSession} session */
 export function deleteSession({ namespace, client_id }) {
@@ -73,16 +73,8 @@ export function createMapping() {
     initial: { kind: "topic", direction: "MQTT_DIRECTION_BOTH", qos: 1 },
     submit: "Create mapping",
     async run({ kind, target, ...fields }) {
-      const mapping = { ...fields, [kind]: target };
-      // The direction IN ends the way out of a mapping that exists, as its deletion would.
-      const preview = async () =>
-        fields.direction === "MQTT_DIRECTION_IN"
-          ? (await policies("PreviewRemoval", { delete_mqtt_mapping: { mapping } })).impact
-          : undefined;
-      const change = (/** @type {string} */ consent) =>
-        mqtt("SetMqttMapping", { mapping, consent });
-      const success = `Mapped ${fields.topic_filter} to ${target}.`;
-      return applyOrAsk({ preview, change }, await preview(), target, success);
+      await mqtt("SetMqttMapping", { mapping: { ...fields, [kind]: target }, must_be_new: true });
+      return `Mapped ${fields.topic_filter} to ${target}.`;
     },
   });
 }

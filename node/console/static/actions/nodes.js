@@ -41,7 +41,11 @@ export function limitTransfers({ transfer_bytes_per_s }) {
     ],
     initial: { bytes_per_s: transfer_bytes_per_s },
     submit: "Save",
-    run: (values) => admin("SetTransferLimit", values).then(() => "Saved the limit."),
+    async run(values, edited) {
+      if (!("bytes_per_s" in edited)) return "Nothing was changed.";
+      await admin("SetTransferLimit", values);
+      return "Saved the limit.";
+    },
   });
 }
 
@@ -61,10 +65,17 @@ export function ownRemoteStore() {
 export function resumeNode(node_id) {
   openForm({
     title: `Return node ${node_id} to service`,
-    explanation: "The drain ends, and the node takes leaders and replicas again.",
+    explanation:
+      "The drain ends. Once the node is running, it gets its share of leaders and replicas again, which copies their data.",
     submit: "Return to service",
-    run: () =>
-      admin("DrainNode", { node_id, cancel: true }).then(() => `Node ${node_id} is in service.`),
+    async run() {
+      await admin("DrainNode", { node_id, cancel: true });
+      const node = (await admin("GetCluster", {})).nodes.find((it) => it.node_id === node_id);
+      if (!node) return `Node ${node_id} has been removed already.`;
+      return node.state === "NODE_STATE_DEAD" || node.connection_trouble
+        ? `The drain has ended, but node ${node_id} is down. Start it to return it to service.`
+        : `Node ${node_id} is in service, and gets its share of the replicas.`;
+    },
   });
 }
 

@@ -1,7 +1,7 @@
 // Creates, edits and deletes policies. A change that would delete data shows its impact first.
 
 import { openForm } from "../components/form.js";
-import { policies } from "../lib/api.js";
+import { listAll, policies } from "../lib/api.js";
 import { count, exactQuantity } from "../lib/format.js";
 import { NAMESPACE } from "./exchanges.js";
 import { applyOrAsk } from "./impact.js";
@@ -122,32 +122,66 @@ export function createPolicy() {
     title: "Create policy",
     fields: [...IDENTITY_FIELDS, ...FIELDS],
     submit: "Create",
-    run: ({ name, namespace, is_operator, ...values }) =>
-      save({ name, namespace, is_operator, ...policyOf(values, {}) }, true),
+    run({ name, namespace, is_operator, ...values }) {
+      const policy = { name, namespace, is_operator, ...policyOf(values) };
+      return save(name, async (how) => {
+        const response = await policies("SetPolicy", { policy, must_be_new: true, ...how });
+        if (how.validate_only && response.existed)
+          throw new Error(`There is already a policy ${name}.`);
+        return response;
+      });
+    },
   });
 }
 
 /** @param {Api.Policy} policy */
 export function editPolicy(policy) {
-  /** @type {Values} */
-  const initial = { ...policy, ...policy.settings };
-  if (!(initial.matching in MATCHINGS)) initial.matching = "POLICY_MATCHING_NATIVE";
-  if (initial.dead_letter_exchange === "" && initial.dead_letter_routing_key) {
-    initial.dead_letter_queue = initial.dead_letter_routing_key;
-    initial.dead_letter_exchange = undefined;
-    initial.dead_letter_routing_key = undefined;
-  }
   openForm({
     title: `Edit ${policy.name}`,
     fields: FIELDS,
-    initial,
+    initial: formValues(policy),
     submit: "Save",
-    run(values) {
-      const edited = policyOf(values, initial);
-      const ignored_keys_json = remainingKeys(policy, edited.settings);
-      return save({ ...policy, ...edited, ignored_keys_json }, false);
+    async run(_, edited) {
+      if (!Object.keys(edited).length) return "Nothing was changed.";
+      // Others may change the policy while the form or its preview is open.
+      return save(policy.name, async (how) => {
+        const expected = await current(policy);
+        return policies("SetPolicy", { policy: withEdits(expected, edited), expected, ...how });
+      });
     },
   });
+}
+
+/** @param {Api.Policy} policy */
+async function current({ namespace, name, is_operator }) {
+  /** @type {Api.Policy[]} */
+  const all = await listAll(
+    (paging) => policies("ListPolicies", { namespace, ...paging }),
+    "policies",
+  );
+  const found = all.find((it) => it.name === name && it.is_operator === is_operator);
+  if (!found) throw new Error(`The policy ${name} has been deleted, so nothing was saved.`);
+  return found;
+}
+
+/** @param {Api.Policy} policy */
+function formValues({ pattern, target, matching, priority, settings }) {
+  /** @type {Values} */
+  const values = { pattern, target, matching, priority, ...settings };
+  if (!(matching in MATCHINGS)) values.matching = "POLICY_MATCHING_NATIVE";
+  if (values.dead_letter_exchange === "" && values.dead_letter_routing_key) {
+    values.dead_letter_queue = values.dead_letter_routing_key;
+    values.dead_letter_exchange = undefined;
+    values.dead_letter_routing_key = undefined;
+  }
+  return values;
+}
+
+/** @param {Api.Policy} policy
+ * @param {Values} edited */
+function withEdits(policy, edited) {
+  const changed = policyOf({ ...formValues(policy), ...edited });
+  return { ...policy, ...changed, ignored_keys_json: remainingKeys(policy, changed.settings) };
 }
 
 /** Drops the value that a RabbitMQ client gave for a setting, once that setting is edited.
@@ -179,16 +213,8 @@ export function deletePolicy({ name, namespace, is_operator }) {
   });
 }
 
-/** @param {Values} entered
- * @param {Values} before */
-function policyOf(entered, before) {
-  // A field cannot show the spaces around a text, or that an empty name is set.
-  const kept = Object.entries(before).filter(
-    ([name, old]) =>
-      name in entered && typeof old === "string" && old.trim() === (entered[name] ?? ""),
-  );
-  /** @type {Values} */
-  const values = { ...entered, ...Object.fromEntries(kept) };
+/** @param {Values} values */
+function policyOf(values) {
   const { pattern = "", target, matching, priority = "0", dead_letter_queue, ...settings } = values;
   if (!/^-?\d+$/.test(priority)) throw new Error("Priority must be a whole number.");
   if (settings.overflow === NO_OVERFLOW) settings.overflow = undefined;
@@ -203,14 +229,11 @@ function policyOf(entered, before) {
   return { pattern, target, matching, priority: Number(priority), settings };
 }
 
-/** @param {Values} policy
- * @param {boolean} isNew */
-async function save(policy, isNew) {
-  /** @type {Change} */
-  const change = (how) => policies("SetPolicy", { policy, ...how });
-  const { existed, impact } = await change({ validate_only: true });
-  if (isNew && existed) throw new Error(`There is already a policy ${policy.name}.`);
-  return applyOrAsk(previewed(change), impact, policy.name, `Saved ${policy.name}.`);
+/** @param {string} name
+ * @param {Change} change */
+async function save(name, change) {
+  const { impact } = await change({ validate_only: true });
+  return applyOrAsk(previewed(change), impact, name, `Saved ${name}.`);
 }
 
 /** @param {Change} change */

@@ -98,7 +98,7 @@ export const QUEUE_FIELDS = [
 
 /** These belong to the queue's topic, and not to its settings.
  * @type {import("../components/form.js").Field[]} */
-const TOPIC_FIELDS = [
+export const STORAGE_FIELDS = [
   {
     name: "partitions",
     label: "Partitions",
@@ -141,7 +141,7 @@ export function createQueue() {
       { name: "name", label: "Name", required: true },
       NAMESPACE,
       ...STREAM_FIELDS,
-      ...[...TOPIC_FIELDS, ...QUEUE_FIELDS].map(hiddenForStreams),
+      ...[...STORAGE_FIELDS, ...QUEUE_FIELDS].map(hiddenForStreams),
     ],
     initial: { durable: true },
     submit: "Create",

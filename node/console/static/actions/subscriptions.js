@@ -170,7 +170,7 @@ export const SUBSCRIPTION_FIELDS = [
 ];
 
 /** @param {Values} config */
-async function withStoredNames(config) {
+export async function withStoredNames(config) {
   const name = config.dead_letter_topic;
   return name ? { ...config, dead_letter_topic: await findTopic(name) } : config;
 }
@@ -202,25 +202,28 @@ export function createSubscription(topic) {
   });
 }
 
-/** @param {Api.SubscriptionInfo} subscription */
-export function editSubscription({ topic, name, subscription_id, config }) {
+/** Returns the settings that can be changed in a subscription of this kind.
+ * @param {Api.SubscriptionConfig} config
+ * @returns {Field[]} */
+export function alterableFields(config) {
   const fixed = ["kind", "ordered_by_key", "message_groups"];
-  const fields = SUBSCRIPTION_FIELDS.filter((it) => !fixed.includes(it.name))
+  return SUBSCRIPTION_FIELDS.filter((it) => !fixed.includes(it.name))
     .filter((it) => it.applies?.(config) ?? true)
     .map((it) => ({ ...it, applies: undefined }));
+}
+
+/** @param {Api.SubscriptionInfo} subscription */
+export function editSubscription({ topic, name, subscription_id, config }) {
   openForm({
     title: `Edit ${subscriptionName(topic, name)}`,
     explanation: "An empty field returns to its default.",
-    fields,
+    fields: alterableFields(config),
     initial: { ...config, dead_letter_topic: readable(config.dead_letter_topic ?? "") },
     submit: "Save",
-    async run(values) {
-      const changes = changesOf(await withStoredNames(values), config);
-      if (!changes) return "Nothing was changed.";
-      const request = { topic, name, subscription_id, ...changes };
-      const change = (/** @type {string} */ consent) =>
-        admin("AlterSubscription", { ...request, consent });
-      return alterOrAsk({ subscription: request }, change, subscriptionName(topic, name));
+    async run(_, edited) {
+      const changes = changesOf(await withStoredNames(edited));
+      const subscription = { topic, name, subscription_id, ...changes };
+      return alterOrAsk(changes ? [{ subscription }] : [], subscriptionName(topic, name));
     },
   });
 }

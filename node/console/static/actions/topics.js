@@ -164,13 +164,6 @@ export function createTopic() {
   });
 }
 
-/** @param {import("../lib/api.js").Sparse<Api.AlterTopicRequest> & {name: string}} request
- * @param {string} [success] */
-function alterTopic(request, success) {
-  const change = (/** @type {string} */ consent) => admin("AlterTopic", { ...request, consent });
-  return alterOrAsk({ topic: request }, change, shortName(request.name), success);
-}
-
 /** @param {Api.TopicInfo} topic */
 export function editTopic({ name, topic_id, config }) {
   openForm({
@@ -179,11 +172,12 @@ export function editTopic({ name, topic_id, config }) {
     fields: TOPIC_FIELDS.filter((field) => field.name !== "partitions"),
     initial: config,
     submit: "Save",
-    async run(values) {
-      const changes = changesOf(values, config);
-      if (!changes) return "Nothing was changed.";
-      const request = { name, topic_id, ...changes };
-      return alterTopic(request);
+    run(_, edited) {
+      const changes = changesOf(edited);
+      return alterOrAsk(
+        changes ? [{ topic: { name, topic_id, ...changes } }] : [],
+        shortName(name),
+      );
     },
   });
 }
@@ -207,7 +201,8 @@ export function addPartitions({ name, topic_id, config: { partitions = 1 } }) {
     async run(config) {
       if (config.partitions <= partitions) throw new Error(`Enter more than ${partitions}.`);
       const success = `The topic has ${plural(config.partitions, "partition")}.`;
-      return alterTopic({ name, topic_id, config, update_mask: "partitions" }, success);
+      const topic = { name, topic_id, config, update_mask: "partitions" };
+      return alterOrAsk([{ topic }], shortName(name), success);
     },
   });
 }

@@ -1,6 +1,7 @@
 // Asks for input or confirmation in a dialog, runs an action and shows its error in place.
 
 import { ApiError } from "../lib/api.js";
+import { inTermsOf } from "../lib/field-errors.js";
 import { exactQuantity, parseQuantity } from "../lib/format.js";
 import { refresh } from "../lib/query.js";
 import { html, useEffect, useId, useRef, useState } from "../lib/ui.js";
@@ -32,14 +33,21 @@ import { toast } from "./toasts.js";
  * @property {string} submit The label of the button.
  * @property {boolean} [danger]
  * @property {string} [confirmName] Text that the user must type before submitting.
- * @property {(values: Values) => Promise<Content>} run Gets undefined for each empty field, and
- *   returns a message of success. */
+ * @property {boolean} [isPreview] If another form's `run` opens it, Cancel returns to that form.
+ * @property {(values: Values, edited: Values) => Promise<Content>} run Gets undefined for each empty
+ *   field, and returns a message of success. `edited` has only the fields that the user changed. */
 
 const UNTRIMMED = ["verbatim", "password", "lines"];
 
+/** Reopens the form whose `run` is in progress, with what was typed into it.
+ * @type {(() => void) | undefined} */
+let reopenSubmitted;
+
 /** @param {FormOptions} options */
 export function openForm(options) {
-  openDialog(html`<${Form} ...${options} />`);
+  openDialog(
+    html`<${Form} ...${options} goBack=${options.isPreview ? reopenSubmitted : undefined} />`,
+  );
 }
 
 /** @param {Field} field
@@ -60,6 +68,7 @@ function parse({ type, label }, input) {
   if (type !== "integer" && type !== "size" && type !== "duration") return text;
   const number = type === "integer" ? Number(/^\d+$/.exec(text)?.[0]) : parseQuantity(text, type);
   if (Number.isSafeInteger(number)) return number;
+  if (number > 0) throw new Error(`${label} is too large.`);
   if (type === "duration" && text.endsWith("M"))
     throw new Error(`${label} is ambiguous. Write min for minutes, or months in days.`);
   const expected = {
@@ -70,18 +79,24 @@ function parse({ type, label }, input) {
   throw new Error(`${label} must be ${expected[type]}.`);
 }
 
-/** @param {unknown} error */
-function errorText(error) {
-  const message = error instanceof Error ? error.message : String(error);
+/** @param {unknown} error
+ * @param {string} message */
+function errorText(error, message) {
   if (!(error instanceof ApiError) || error.outcomeKnown) return message;
   return html`${message}<br />The action may have taken effect. Check before you repeat it.`;
 }
 
-/** @param {FormOptions} props */
-function Form({ title, explanation, fields = [], initial = {}, submit, danger, confirmName, run }) {
-  const [inputs, setInputs] = useState(() =>
-    Object.fromEntries(fields.map((field) => [field.name, inputOf(field, initial[field.name])])),
+/** @param {FormOptions & {typed?: Values, goBack?: () => void}} props */
+function Form(props) {
+  const { title, explanation, fields = [], initial = {}, submit, danger, confirmName, run } = props;
+  const { isPreview, goBack } = props;
+  const untouched = Object.fromEntries(
+    fields.map((field) => [field.name, inputOf(field, initial[field.name])]),
   );
+  const [inputs, setInputs] = useState(props.typed ?? untouched);
+  /** @param {Field} field */
+  const isEdited = ({ name }) => inputs[name] !== untouched[name];
+  const [showsMore, setShowsMore] = useState(fields.some((it) => it.advanced && isEdited(it)));
   const [typedName, setTypedName] = useState("");
   const [busy, setBusy] = useState(false);
   const [error, setError] = useState(/** @type {Content} */ (undefined));
@@ -104,17 +119,24 @@ function Form({ title, explanation, fields = [], initial = {}, submit, danger, c
     event.preventDefault();
     if (busy || unconfirmed) return;
     setBusy(true);
+    const reopen = () => openDialog(html`<${Form} ...${props} typed=${inputs} />`);
+    reopenSubmitted = isPreview ? goBack : reopen;
+    /** @param {Field[]} some */
+    const valuesOf = (some) =>
+      Object.fromEntries(some.map((field) => [field.name, parse(field, inputs[field.name])]));
     try {
-      const values = shown.map((field) => [field.name, parse(field, inputs[field.name])]);
-      const message = await run(Object.fromEntries(values));
+      const message = await run(valuesOf(shown), valuesOf(shown.filter(isEdited)));
       // Without a message, `run` has opened another dialog.
       if (message && open.current) closeDialog();
       if (message) toast(message);
       refresh();
     } catch (failure) {
-      if (open.current) setError(errorText(failure));
-      else toast(html`${title}: ${errorText(failure)}`, "warning");
+      const { blamed, text } = inTermsOf(/** @type {Error} */ (failure), shown);
+      if (blamed.some((field) => field.advanced)) setShowsMore(true);
+      if (open.current) setError(errorText(failure, text));
+      else toast(html`${title}: ${errorText(failure, text)}`, "warning");
     }
+    reopenSubmitted = undefined;
     setBusy(false);
   }
 
@@ -124,7 +146,10 @@ function Form({ title, explanation, fields = [], initial = {}, submit, danger, c
       autofocus=${field === shown[0]}
       set=${(/** @type {string | boolean} */ input) => setInputs((old) => ({ ...old, [field.name]: input }))} />`;
   const nameField = { name: "confirmation", label: `Type ${confirmation} to confirm` };
-  return html`<${Dialog} title=${title} kind=${fields.length > 4 ? "large" : ""}>
+  const cancel = goBack ?? closeDialog;
+  /** @param {{currentTarget: HTMLDetailsElement}} event */
+  const onToggle = ({ currentTarget }) => setShowsMore(currentTarget.open);
+  return html`<${Dialog} title=${title} onClose=${cancel} kind=${fields.length > 4 ? "large" : ""}>
     <form onSubmit=${onSubmit}>
       <div class="dialog-body">
         ${explanation && html`<p>${explanation}</p>`}
@@ -137,12 +162,12 @@ function Form({ title, explanation, fields = [], initial = {}, submit, danger, c
         </div>
         ${
           advanced.length > 0 &&
-          html`<details><summary>More settings</summary><div class="fields">${advanced.map(control)}</div></details>`
+          html`<details open=${showsMore} onToggle=${onToggle}><summary>More settings</summary><div class="fields">${advanced.map(control)}</div></details>`
         }
       </div>
       ${error && notice("critical", error)}
       <footer>
-        <button type="button" autofocus=${!shown.length && !confirmName} onClick=${closeDialog}>Cancel</button>
+        <button type="button" autofocus=${!shown.length && !confirmName} onClick=${cancel}>Cancel</button>
         <button type="submit" class=${danger ? "danger" : "primary"} disabled=${unconfirmed} aria-busy=${busy}>
           ${submit}
         </button>

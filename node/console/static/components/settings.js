@@ -41,14 +41,8 @@ function shown({ type, options, placeholder = "None", zero = "0" }, value) {
 
 /** Returns the part of an Alter request that changes only what the user edited, so that it does
  * not undo a concurrent change. An emptied field returns to its default.
- * @param {Values} values
- * @param {Values} before */
-export function changesOf(values, before) {
-  const changed = Object.entries(values).filter(
-    ([name, value]) => value !== before[name] && (value !== undefined || before[name] !== ""),
-  );
-  const paths = changed.map(([name]) => name);
-  return paths.length
-    ? { config: Object.fromEntries(changed), update_mask: paths.join() }
-    : undefined;
+ * @param {Values} edited */
+export function changesOf(edited) {
+  const paths = Object.keys(edited);
+  return paths.length ? { config: edited, update_mask: paths.join() } : undefined;
 }

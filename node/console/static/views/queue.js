@@ -2,9 +2,10 @@
 
 import { createBinding, publishMessage } from "../actions/exchanges.js";
 import { publishRecord } from "../actions/publish.js";
+import { editQueue, editStream } from "../actions/queue-edits.js";
 import { deleteQueue, purgeQueue, QUEUE_FIELDS } from "../actions/queues.js";
 import { seekSubscription } from "../actions/seek.js";
-import { editSubscription, SUBSCRIPTION_FIELDS } from "../actions/subscriptions.js";
+import { SUBSCRIPTION_FIELDS } from "../actions/subscriptions.js";
 import { accountCard } from "../components/account.js";
 import { effectiveSettings } from "../components/effective-settings.js";
 import { countOrUnknown, figure } from "../components/figures.js";
@@ -100,9 +101,12 @@ function Replicated({ queue, query, tab: wanted }) {
   const subscription = useSubscription(topic, name);
   const samples = useSamples(topic);
   const sums = samples.data && subscriptionIn(latest(samples.data), topic, name);
+  const figures = samples.data && latest(samples.data).topics[0];
   const [info, allowed] = [subscription.data, can("ADMIN", topic, name)];
   const actions = [
-    info && button("Edit", () => editSubscription(info), { allowed }),
+    (figures?.is_dead_letter_topic || figures?.is_delay_target) &&
+      html`<a class="button" href=${href(["dead-letters", topic])}>Dead letters</a>`,
+    info && button("Edit", () => editQueue(queue, info), { allowed }),
     info && button("Seek", () => seekSubscription(info), { allowed }),
     removals(queue, can("CONSUME", topic, name), allowed),
     amqpPublishing(queue),
@@ -168,6 +172,7 @@ function Stream({ queue, query, tab: wanted }) {
   const { namespace, name, topic } = queue;
   const tab = knownTab(BASIC_TABS, wanted);
   const actions = [
+    button("Edit", () => editStream(queue), { allowed: can("ADMIN", topic) }),
     button("Delete", () => deleteQueue(queue), {
       kind: "destructive",
       allowed: can("ADMIN", topic),

@@ -61,7 +61,7 @@ function Sessions({ subscription: { topic, name, subscription_id, config } }) {
     openForm({
       title: `Disconnect ${consumer_name || session_id}`,
       explanation:
-        "Its session ends, and its records go to other consumers even if it is still processing them. A running consumer reconnects.",
+        "The session ends, and its records go to other consumers even if they are still being processed. This does not count as a failure. Clients of AMQP, JMS, STOMP, MQTT, Kafka and Redis lose their whole connection, and several of them can share one session. Most clients connect again.",
       submit: "Disconnect",
       danger: true,
       async run() {

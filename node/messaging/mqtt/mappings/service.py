@@ -77,12 +77,17 @@ class MappingService:
         await self.objects.refresh(deadline)
         return self._by_identity().values()
 
-    async def set(self, mapping: pb.MqttMapping, call: Call) -> pb.MqttMapping:
+    async def set(
+        self, mapping: pb.MqttMapping, call: Call, *, must_be_new: bool = False
+    ) -> pb.MqttMapping:
         deadline = Deadline.of(call)
         check_mapping(mapping)
         await self.objects.refresh(deadline)
         self._check_target(mapping)
         existing = self._by_identity()
+        if must_be_new and identity(mapping) in existing:
+            text = f"{mapping.topic_filter} is mapped to this target already"
+            raise RequestRefused("ALREADY_EXISTS", text)
         if identity(mapping) not in existing and len(existing) >= MAPPINGS_MAX:
             text = f"the cluster can have {MAPPINGS_MAX} MQTT mappings at most"
             raise RequestRefused("QUOTA", text, limit=("mqtt_mappings", MAPPINGS_MAX))

@@ -69,33 +69,33 @@ class ShareMember:
         self.room = receiver.room
         self.cancelled = receiver.lost
         self._queue = queue
-        self._source = source
+        self.source = source
         self._receiver = receiver
 
     def wake(self) -> None:
         """Notes that the receiver's room may have grown."""
-        self._source.wake(self)
+        self.source.wake(self)
 
     def can_deliver(self) -> bool:
-        return self._source.has_ready()
+        return self.source.has_ready()
 
     def acknowledge(self, receipt: Receipt) -> None:
-        self._source.settle((receipt,), Disposition.ACKNOWLEDGE)
+        self.source.settle((receipt,), Disposition.ACKNOWLEDGE)
 
     def requeue(self, receipts: Sequence[Receipt]) -> None:
         """Returns messages to the queue, for any member."""
-        self._source.settle(receipts, Disposition.REQUEUE)
+        self.source.settle(receipts, Disposition.REQUEUE)
 
     def detach(self) -> None:
         """Stops the deliveries at once. Earlier ones can still be settled."""
-        self._source.detach(self)
+        self.source.detach(self)
 
     async def leave(self) -> None:
         """Detaches, and returns when the share has ended if this was its last member."""
         self.detach()
         with suppress(RequestRefused, TimeoutError):  # The leader then finds out by itself.
             async with asyncio.timeout(HOLD_S):
-                await self._source.flush()
+                await self.source.flush()
                 await self._queue.release()
 
     def deliver(self, message: SourcedMessage) -> None:
@@ -106,7 +106,7 @@ class ShareMember:
             asyncio.get_running_loop().call_soon(self._discard, message.receipt)
 
     def _discard(self, receipt: Receipt) -> None:
-        self._source.settle((receipt,), Disposition.REJECT, reason=DISCARDED_UNDELIVERABLE)
+        self.source.settle((receipt,), Disposition.REJECT, reason=DISCARDED_UNDELIVERABLE)
 
 
 class SharedSubscriptions:

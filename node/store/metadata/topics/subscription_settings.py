@@ -62,6 +62,12 @@ _MAXIMA = {
     "idle_expiry_ms": IDLE_EXPIRY_MS_MAX,
     "lease_total_ms_max": _LEASE_MS_MAX,
 }
+_MINIMA = {
+    "lease_ms": LEASE_MS_MIN,
+    "lease_total_ms_max": LEASE_MS_MIN,
+    "idle_expiry_ms": IDLE_EXPIRY_MS_MIN,
+    "leased_records_max": 1,
+}
 _FAILED_ATTEMPTS_MAX = 20  # the default if there is a dead-letter topic
 # An empty value turns these settings off, so every kind of subscription accepts that value.
 _OFF_WHEN_EMPTY = (
@@ -270,24 +276,25 @@ def check(config: pb.SubscriptionConfig, *, topic: str) -> None:
         if field.name not in allowed:
             kind = pb.SubscriptionKind.Name(config.kind).removeprefix("SUBSCRIPTION_KIND_")
             raise bad_config(name, f"is no setting of a subscription of kind {kind}")
-        if field.name in _MAXIMA and not 0 <= value <= _MAXIMA[field.name]:
-            raise bad_config(name, f"{value} is not within 0 to {_MAXIMA[field.name]}")
+        if field.name in _MAXIMA:
+            _check_range(field.name, value)
     _check_constraints(config, topic)
 
 
+def _check_range(name: str, value: int) -> None:
+    least = _MINIMA.get(name, 0)
+    most = _MAXIMA[name]
+    if value and not least <= value <= most:
+        zero = ", or 0" if least > 1 else ""
+        raise bad_config(f"config.{name}", f"{value} is not within {least} to {most}{zero}")
+
+
 def _check_constraints(config: pb.SubscriptionConfig, topic: str) -> None:
-    """Checks the minimums, the texts, and the settings that exclude or need each other."""
-    for name in ("lease_ms", "lease_total_ms_max"):
-        value = getattr(config, name)
-        if 0 < value < LEASE_MS_MIN:
-            raise bad_config(f"config.{name}", f"{value} is below {LEASE_MS_MIN}")
+    """Checks the texts, and the settings that exclude or need each other."""
     if config.accept_late_acks and config.ordered_by_key:
         raise bad_config("config.accept_late_acks", "cannot be combined with ordered_by_key")
-    if 0 < config.idle_expiry_ms < IDLE_EXPIRY_MS_MIN:
-        text = f"{config.idle_expiry_ms} is below {IDLE_EXPIRY_MS_MIN}"
-        raise bad_config("config.idle_expiry_ms", text)
     if config.HasField("leased_records_max") and not config.leased_records_max:
-        raise bad_config("config.leased_records_max", "0 would lease nothing")
+        raise bad_config("config.leased_records_max", f"0 is not within 1 to {LEASED_RECORDS_MAX}")
     if config.tenant_header and config.ordered_by_key:
         raise bad_config("config.tenant_header", "does not go together with ordered_by_key")
     _check_length("config.tenant_header", config.tenant_header, HEADER_NAME_BYTES_MAX)
