@@ -16,6 +16,7 @@ import {
   plural,
   timestamp,
 } from "../lib/format.js";
+import { readable } from "../lib/names.js";
 import { FAST_MS, useQuery } from "../lib/query.js";
 import { href } from "../lib/router.js";
 import { html } from "../lib/ui.js";
@@ -123,7 +124,7 @@ export function Mirror({ name }) {
 function notes(tone, given) {
   const lines = given.map(
     ({ subject, message }) =>
-      html`<div class="wrapped">${subject && html`<strong>${subject}: </strong>`}${message}</div>`,
+      html`<div class="wrapped">${subject && html`<strong>${readable(subject)}: </strong>`}${readable(message)}</div>`,
   );
   return lines.length > 0 && notice(tone, lines);
 }
@@ -133,9 +134,9 @@ function settings({ config, peer_cluster_id, created_at_ms }) {
   return facts({
     Source: config.source ? code(config.source) : "This cluster",
     "Other cluster": peer_cluster_id,
-    Namespaces: config.namespaces.join(", "),
+    Namespaces: config.namespaces.map(readable).join(", "),
     Pattern: config.pattern && code(config.pattern),
-    "Into namespace": config.target_namespace,
+    "Into namespace": readable(config.target_namespace),
     "Users and ACLs": config.include_security ? "Copied" : "",
     "Messages at the source": config.drain ? "Removed" : "",
     "Rate limit": config.bytes_per_s ? `${exactQuantity(config.bytes_per_s, "size")}/s` : "",
@@ -169,7 +170,7 @@ function parts(given) {
     rows: given.map((one, index) => ({ ...one, index })),
     id: (one) => one.index,
     columns: [
-      { label: "Part", kind: "wide", cell: (one) => one.subject || NONE },
+      { label: "Part", kind: "wide", cell: (one) => readable(one.subject) || NONE },
       numeric("Next offset", (one) => (isShared(one) ? undefined : one.next_offset)),
       numeric("Lag", (one) => one.lag_records),
       numeric("Behind", (one) => one.lag_ms, duration),

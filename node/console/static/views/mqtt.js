@@ -10,7 +10,9 @@ import { numeric, table, unsortable } from "../components/table.js";
 import { useTokenPage } from "../components/token-pages.js";
 import { listAll, mqtt } from "../lib/api.js";
 import { fromBase64 } from "../lib/bytes.js";
-import { count, NONE, plural, shortName, size } from "../lib/format.js";
+import { count, NONE, plural, qualifiedName, shortName, size } from "../lib/format.js";
+import { readable } from "../lib/names.js";
+import { storedNamespace } from "../lib/namespaces.js";
 import { SLOW_MS, useQuery } from "../lib/query.js";
 import { href, queueHref, subscriptionHref, topicHref, useRoute } from "../lib/router.js";
 import { can } from "../lib/session.js";
@@ -49,7 +51,7 @@ export function Mqtt({ tab }) {
   return html`<${Page} title="MQTT" actions=${shown === "mappings" && create}
     summary="What the cluster keeps for MQTT clients. Those that are online are under Connections.">
     ${tabs(TABS, shown, (id) => href(["mqtt", id], { namespace }))}
-    <${View} namespace=${namespace || "default"} />
+    <${View} namespace=${storedNamespace(namespace.trim() || "default")} />
   <//>`;
 }
 
@@ -290,7 +292,11 @@ const DIRECTIONS = {
 
 /** @type {Column<Api.MqttMapping>[]} */
 const MAPPING_COLUMNS = [
-  { label: "Namespace", cell: (it) => it.namespace, sort: (it) => it.namespace },
+  {
+    label: "Namespace",
+    cell: (it) => readable(it.namespace),
+    sort: (it) => readable(it.namespace),
+  },
   { label: "Filter", kind: "wide", cell: (it) => code(it.topic_filter) },
   { label: "Target", kind: "wide", cell: targetCell },
   { label: "Direction", cell: directionCell },
@@ -329,7 +335,8 @@ function Mappings() {
         label: "Mappings",
         rows,
         id: (it) => JSON.stringify([it.namespace, it.topic_filter, it.topic, it.exchange]),
-        search: (it) => `${it.topic_filter} ${it.topic ?? it.exchange}`,
+        search: (it) =>
+          `${it.topic_filter} ${it.topic ? shortName(it.topic) : qualifiedName({ ...it, name: it.exchange ?? "" })}`,
         columns: MAPPING_COLUMNS,
         empty: empty("mqtt", "No mappings", hint),
       }),
