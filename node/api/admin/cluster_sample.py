@@ -18,6 +18,7 @@ from node.base.work.pace import BACKGROUND_PAUSE_S, paced, pause_if_due
 from node.delivery.dead_letters.held import NO_LETTERS, HeldLetters
 from node.delivery.dead_letters.targets import TargetFinder, lacks_target
 from node.messaging.mqtt.mappings.service import SUBSCRIPTION as MAPPING_SUBSCRIPTION
+from node.messaging.routing.hashing import choice_for_key
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.events.names import QUEUE_SUBSCRIPTION
 from node.store.metadata.objects.group_records import stored_group
@@ -309,7 +310,7 @@ class _DeadLetterTargets:
 
     def __init__(self, catalog: TopicCatalog) -> None:
         self._catalog = catalog
-        self._finder = TargetFinder(catalog)
+        self._finder = TargetFinder(catalog, choice_for_key)
         self._named: set[str] = set()  # targets that a queue names without an exchange
         self._delay_queues: set[str] = set()
         # The dead letters ever sent toward each target: after a failure, and after a delay.

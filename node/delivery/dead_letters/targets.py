@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
+from node.base.filters.subjects import matches_subject
 from node.base.rpc.errors import RequestRefused
 from node.partition.queues.update import LetterRoute
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.copies import awaits_promotion
 from node.store.metadata.holding_queues import held_for
 from node.store.metadata.objects.model import QUEUE_KIND
 from node.store.metadata.partition_router import full_name
@@ -33,6 +35,9 @@ from node.store.metadata.topics.subscription_settings import QueueSettings
 ACTIVEMQ_ROUTE = LetterRoute(DEFAULT_EXCHANGE, DEAD_LETTER_QUEUE)
 
 _OWN_SUBSCRIPTION = "queue"  # A queue without an object is this subscription of its topic.
+
+# Returns the binding of a consistent-hash exchange that a routing key takes.
+HashChoice = Callable[[list[StoredBinding], str], list[StoredBinding]]
 
 
 class QueueAddress(NamedTuple):
@@ -103,7 +108,11 @@ def digest_of(catalog: TopicCatalog, namespace: str, route: LetterRoute) -> Rout
 
 
 def _exchanges_behind(
-    catalog: TopicCatalog, namespace: str, first: str, key: str | None
+    catalog: TopicCatalog,
+    namespace: str,
+    first: str,
+    key: str | None,
+    by_hash: HashChoice | None = None,
 ) -> Iterator[tuple[str, StoredExchange | None, list[StoredBinding]]]:
     """Yields each exchange that a message to `first` might pass, and the bindings it might take."""
     names = [first]
@@ -113,13 +122,32 @@ def _exchanges_behind(
             yield name, None, []
             continue
         bindings = list(catalog.bindings_from(namespace, name).values())
-        if key is not None and exchange.kind is ExchangeKind.DIRECT:
-            bindings = [one for one in bindings if one.routing_key == key]
-        yield name, exchange, bindings
         following = alternates_of(catalog, exchange)
+        taken = None if key is None else _taken_with(key, exchange, bindings, by_hash)
+        if taken is not None:
+            bindings = taken
+            if any(not awaits_promotion(catalog, one) for one in taken):
+                following = []  # An alternate exchange gets only what takes no binding.
+        yield name, exchange, bindings
         following += [one.destination for one in bindings if not one.queue_key]
         names += [one for one in dict.fromkeys(following) if one not in seen]
         seen.update(following)
+
+
+def _taken_with(
+    key: str, exchange: StoredExchange, bindings: list[StoredBinding], by_hash: HashChoice | None
+) -> list[StoredBinding] | None:
+    """Returns the bindings that a routing key takes, or None if that depends on the message."""
+    match exchange.kind:
+        case ExchangeKind.DIRECT:
+            return [one for one in bindings if one.routing_key == key]
+        case ExchangeKind.TOPIC:
+            return [one for one in bindings if matches_subject(one.routing_key, key)]
+        case ExchangeKind.FANOUT if not any(one.sns_attributes for one in bindings):
+            return bindings
+        case ExchangeKind.CONSISTENT_HASH if not (exchange.hash_header or exchange.hash_property):
+            return None if by_hash is None else by_hash(bindings, key)
+    return None
 
 
 def named_subscriptions(catalog: TopicCatalog, topic: Topic) -> list[Subscription]:
@@ -149,10 +177,12 @@ class TargetFinder:
     """Finds the topics that can receive a subscription's dead letters.
 
     It remembers the exchanges that it has visited, so use a new one when the catalog has changed.
+    Without `by_hash`, it assumes that a consistent-hash exchange may take any binding.
     """
 
-    def __init__(self, catalog: TopicCatalog) -> None:
+    def __init__(self, catalog: TopicCatalog, by_hash: HashChoice | None = None) -> None:
         self._catalog = catalog
+        self._by_hash = by_hash
         self._reachable: dict[tuple[str, str, str | None], list[str]] = {}
 
     def targets_of(self, row: Subscription) -> list[str]:
@@ -179,7 +209,7 @@ class TargetFinder:
         """
         catalog = self._catalog
         queues = list[QueueAddress]()
-        for name, _, bindings in _exchanges_behind(catalog, namespace, first, key):
+        for name, _, bindings in _exchanges_behind(catalog, namespace, first, key, self._by_hash):
             if name == DEFAULT_EXCHANGE and key:
                 queues.append(address_of(catalog, namespace, key))
             queues += [_address_of_key(catalog, one.queue_key) for one in bindings if one.queue_key]

@@ -12,7 +12,7 @@ from hashlib import blake2b
 from math import inf, log
 
 from node.base.rpc.errors import bad_request
-from node.base.work.steps import Steps
+from node.base.work.steps import Steps, completed
 from node.store.metadata.routing.model import StoredBinding, StoredExchange
 from quorumq.v1.records_pb2 import Header, Record
 
@@ -57,6 +57,14 @@ class HashMatcher:
                     best_score = score
             yield
         return best
+
+
+def choice_for_key(bindings: list[StoredBinding], routing_key: str) -> list[StoredBinding]:
+    """Returns the binding, if any, that an exchange which hashes routing keys would choose."""
+    matcher = HashMatcher()
+    for binding in bindings:
+        matcher.add(binding)
+    return completed(matcher.match(routing_key.encode()))
 
 
 def hashed_value(

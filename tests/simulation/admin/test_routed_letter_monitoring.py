@@ -7,9 +7,10 @@ import pytest
 from node.store.metadata.topics.key_hashes import partition_of_key
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.queues_pb2 import DeleteQueueRequest
+from quorumq.v1.routing_pb2 import DeclareExchangeRequest
 from tests.simulation.api.adapters import ANYONE, api_of, stored, with_api
 from tests.simulation.api.declared import Declared, declared, numbers
-from tests.simulation.api.letters import create, grow, into, keyed, reject
+from tests.simulation.api.letters import bind, create, grow, into, keyed, reject
 from tests.simulation.consume.redrive_harness import redrive
 from tests.simulation.policies.harness import delete_policy, set_policy
 from tests.simulation.shared.harness import restart_all
@@ -116,3 +117,27 @@ async def test_letters_outlive_their_route_and_their_source(cluster):
     await dead.settle(await dead.get(3, wait_ms=1_000), ack={})
     await dead.publish(b"ordinary")
     assert await marked(cluster) == {}
+
+
+@pytest.mark.longer
+@pytest.mark.parametrize(
+    ("kind", "keys"),
+    [("DIRECT", ("a.b", "c")), ("TOPIC", ("c.#", "*.b")), ("CONSISTENT_HASH", ("1", "1"))],
+)
+@with_api(nodes=1)
+async def test_only_the_queue_that_a_fixed_key_reaches_is_marked(cluster, *, kind, keys):
+    for name, config in (
+        ("rest", {"type": "EXCHANGE_TYPE_FANOUT"}),
+        ("dlx", {"type": f"EXCHANGE_TYPE_{kind}", "alternate_exchange": "rest"}),
+    ):
+        request = DeclareExchangeRequest(name=name, config=config)
+        await api_of(cluster).routing.declare_exchange(request, ANYONE)
+    for queue, exchange, key in (("x", "dlx", keys[0]), ("y", "dlx", keys[1]), ("z", "rest", "")):
+        await declared(cluster, queue)
+        await bind(cluster, exchange, queue, key=key)
+    work = await declared(cluster, dead_letter_exchange="dlx", dead_letter_routing_key="a.b")
+    (target,) = await marked(cluster)
+    await work.publish(b"job")
+    await reject(work, 1)
+    assert await marked(cluster) == {target: 1}
+    assert await Declared(cluster, target.removeprefix("default/")).get(wait_ms=1_000)

@@ -9,6 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import click
 import pytest
 
 from node.cli import root
@@ -328,3 +329,10 @@ def test_an_endpoint_that_is_none_is_a_usage_error(capsys: Output) -> None:
     code, _, err = run(capsys, "--server", "http://node:9400", "topic", "list")
     assert code == failures.USAGE
     assert err.startswith("error: USAGE: 'http://node:9400' is not host:port")
+
+
+def test_an_error_names_the_option_of_its_field() -> None:
+    told = errors_pb2.Error(reason=errors_pb2.REASON_BAD_CONFIG, message="config.lease_ms: low")
+    told.field_violations.add(field="config.lease_ms", description="low")
+    with click.Context(click.Command("alter", params=[click.Option(["--lease", "lease_ms"])])):
+        assert failed(from_message(told), changes=True).message == "--lease: low"
