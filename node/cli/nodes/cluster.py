@@ -214,12 +214,6 @@ def health(strict: bool, production: bool) -> int:
     return failures.OTHER if problems or fails_on_warnings else failures.OK
 
 
-async def resource_warnings(client: Client, cluster: pb.GetClusterResponse) -> list[str]:
-    """Returns the warnings that need further requests."""
-    found = await disk_space.space_warnings(client, cluster)
-    return found + findings.lines(await findings.of_resources(client), WARNING)
-
-
 def production_warnings(cluster: pb.GetClusterResponse) -> list[str]:
     """Names the settings that suit only development, and the nodes whose settings are unknown."""
     warnings = []

@@ -126,11 +126,11 @@ async def test_all_tools_show_the_same_problems_while_a_node_is_down(console, cl
     await client.admin.create_topic("orders", partitions=3)
     await client.routing.declare_queue("jobs")
     await client.send("jobs", b"job")
+    with await asyncio.to_thread(kafka_consumer, cluster, "packers", "orders"):
+        assert (await client.admin.get_cluster()).counts.internal_partitions
     console.expect_error("status of 50[34]")
     await cluster.stop_node(3)
-    counts = (await client.admin.get_cluster()).counts
     everything = (await client.admin.get_cluster()).nodes[0].replica_count
-    assert counts.internal_partitions
 
     await console.open("nodes")
     await expect(tile(console, "Under-replicated")).to_have_text(str(everything))

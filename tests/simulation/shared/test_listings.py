@@ -11,6 +11,7 @@ from node.protocols.activemq.destinations.errors import DestinationError
 from node.protocols.redis import key_listing
 from node.server.observability import replica_metrics as metrics
 from node.store.metadata import listing, listing_pages, survey
+from node.store.shared import largest
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import queues_pb2, security_pb2
 from tests.simulation.api.adapters import ANYONE, api_of, with_api
@@ -197,14 +198,16 @@ async def test_among_many_the_statistics_cover_a_parked_queue_if_it_is_named(
     cluster, *, monkeypatch
 ):
     monkeypatch.setattr(readings, "_LATEST_SHOWN_MAX", 0)
-    for queue in (Declared(cluster, name) for name in "abc"):
+    monkeypatch.setattr(largest, "LARGEST_MAX", 1)
+    for queue in (Declared(cluster, name) for name in "abcc"):
         await queue.declare()
         await queue.publish(b"job")
     await until_parked(cluster)
     await asyncio.sleep(2)
     get = api_of(cluster).admin.get_statistics
     found = await get(pb.GetStatisticsRequest(), ANYONE)
-    assert (found.totals.topics, len(found.topics)) == (3, 0)
+    assert (found.totals.topics, len(found.topics)) == (3, 1)
+    assert [(one.kind, one.topic) for one in found.problems] == [("no_consumers", "default/c")]
     found = await get(pb.GetStatisticsRequest(topics=["b"]), ANYONE)
     assert [(one.topic, one.backlog_records) for one in found.subscriptions] == [("default/b", 1)]
 

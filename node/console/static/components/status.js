@@ -17,9 +17,8 @@ const NODE_BADGES = [
   ["memory_alarm", "warning", "Low memory"],
 ];
 
-/** @param {Api.NodeInfo} node
- * @param {unknown} [_sample] */
-export function nodeStatus(node, _sample) {
+/** @param {Api.NodeInfo} node */
+export function nodeStatus(node) {
   const found = NODE_BADGES.find(([kind]) => node.problem_kinds.includes(kind));
   if (found) return badge(found[1], found[2]);
   return badge(node.state === "NODE_STATE_ACTIVE" ? "good" : "info", enumLabel(node.state));

@@ -9,7 +9,7 @@ import { clusterCharts } from "../components/cluster-charts.js";
 import { overTime } from "../components/history.js";
 import { percent, usageOf } from "../components/node-usage.js";
 import { badge, button, card, link, Page, tiles } from "../components/page.js";
-import { problemList } from "../components/problem-list.js";
+import { problemList } from "../components/problems.js";
 import { denied, empty, loaded, notice } from "../components/states.js";
 import { encryptionStatus, nodeStatus, workerStatus } from "../components/status.js";
 import { numeric, pager, table } from "../components/table.js";
@@ -17,7 +17,6 @@ import { limitText, nodeTransfers } from "../components/transfers.js";
 import { admin, listAll, listTopics } from "../lib/api.js";
 import { useCluster } from "../lib/cluster.js";
 import { count, duration, NONE, protocolLabel, shortName, size } from "../lib/format.js";
-import { nodeProblems } from "../lib/problems.js";
 import { NORMAL_MS, SLOW_MS, useQuery } from "../lib/query.js";
 import { href, setParams, topicHref, useRoute } from "../lib/router.js";
 import { can } from "../lib/session.js";
@@ -64,7 +63,7 @@ export function NodeView({ id }) {
     actions.unshift(button("Own the remote store", ownRemoteStore, { allowed }));
   }
   const badges = [
-    nodeStatus(node, sample),
+    nodeStatus(node),
     query.data?.controller?.node_id === id && badge("info", "Controller"),
     node.leads_last && badge("info", "Leads last"),
     node.encryption && encryptionStatus(node),
@@ -79,14 +78,16 @@ export function NodeView({ id }) {
     node.encryption?.key_ids.map((key) => `Key ${key}`).join(", "),
   ];
   const usage = usageOf(samples, id);
-  const problems = [...nodeProblems(node, sample)];
+  // Running operations have notices of their own.
+  const problems =
+    query.data?.problems.filter((it) => it.node_id === id && it.kind !== "operation_waits") ?? [];
   /** @type {import("../components/history.js").Draw} */
   const charts = (plot) => {
     const { records, produceLatency, loopDelay } = clusterCharts(plot, id);
     return html`<div class="columns three">${records()}${produceLatency()}${loopDelay()}</div>`;
   };
   return html`<${Page} ...${frame} badges=${badges} actions=${actions} summary=${summary.filter(Boolean).join(" · ")}>
-    ${problems.length > 0 && card("", problemList(problems, href(["nodes", id])))}
+    ${problems.length > 0 && card("", problemList(problems, sample, href(["nodes", id])))}
     ${operations.map(operationNotice)}
     ${tiles([
       { label: "Leaders", value: count(node.leader_count) },

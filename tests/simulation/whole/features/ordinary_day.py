@@ -16,8 +16,9 @@ from cluster.tasks import TaskGroup
 from jepsen.checkers.bystanders import HEALTH, LISTING, BystanderChecker
 from jepsen.checkers.findings import Findings
 from jepsen.clients.bystanders import QueueUsers
-from node.cli.nodes.cluster import problems_of, resource_warnings, warnings_of
+from node.cli.nodes.cluster import problems_of, warnings_of
 from quorumq.errors import QuorumqError
+from tests.simulation.health import resource_warnings
 from tests.simulation.stomp.harness import StompCluster
 from tests.simulation.whole.ledger import now
 from tests.simulation.whole.operations.site import check_logins
@@ -269,7 +270,7 @@ class _Day:
     async def _check_health(self):
         client, restarts = self._world.client, self._restarts
         seen = await client.admin.get_cluster()
-        found = problems_of(seen) + warnings_of(seen) + await resource_warnings(client, seen)
+        found = problems_of(seen) + warnings_of(seen) + await resource_warnings(client)
         if restarts == self._restarts:
             self._report(HEALTH, "; ".join(found))
 
