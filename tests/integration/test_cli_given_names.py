@@ -27,6 +27,8 @@ async def test_commands_find_a_queue_in_a_virtual_host(cluster):
     assert "BAD_NAME" in mistyped.err
     assert quota.json["namespace"] == "store.2Feu.esc"
 
+    assert "jobs" in (await run("definitions export --namespace store/eu")).out
+
     await run("acl grant group:eu consume --topic 'store/eu/mail:*'")
     await run("acl grant group:eu describe --namespace store/eu")
     entries = (await run("acl list group:eu -o json")).json

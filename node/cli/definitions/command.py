@@ -14,6 +14,7 @@ from node.cli.definitions.source import LATE_LOSS, DefinitionsSource, Outcome
 from node.cli.definitions.state import ClusterState
 from node.cli.framework import failures, option
 from node.cli.framework.groups import CommandGroup
+from node.cli.framework.namespaces import given_namespace
 from node.cli.framework.session import ask, change, confirm, current_output, run, yes_option
 from node.protocols.definitions.planner import Accepted
 
@@ -31,6 +32,7 @@ def command() -> None:
     "--namespace",
     "only",
     multiple=True,
+    callback=lambda ctx, option, names: tuple(given_namespace(ctx, option, one) for one in names),
     help="Export only this namespace, without users. Can be repeated.",
 )
 def export(only: tuple[str, ...]) -> None:

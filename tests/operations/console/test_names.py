@@ -25,6 +25,42 @@ async def channel_in(cluster, vhost):
         yield await connection.channel()
 
 
+async def test_forms_create_what_a_client_finds_in_its_virtual_host(console, cluster):
+    await console.open("queues")
+    for vhost, shown in {"/": "mail", "/prod": "/prod/mail", "shop eu": "shop eu/mail"}.items():
+        await console.press("Create queue")
+        await console.submit("Create", {"Name": "mail", "Namespace": vhost})
+        await expect(console.main.get_by_role("link", name=shown, exact=True)).to_be_visible()
+        async with channel_in(cluster, vhost) as channel:
+            await channel.get_queue("mail")
+
+    await console.follow("Routing")
+    await console.press("Create exchange")
+    mistyped = {"Name": "orders", "Namespace": "prod"}
+    await console.submit("Create", mistyped, refusal="Did you mean /prod?")
+    await console.submit("Create", {"Name": "/prod/orders", "Namespace": ""})
+    await console.follow("orders", console.row("Exchanges", "/prod"))
+    await console.press("Create binding")
+    await expect(console.dialog.get_by_label("Namespace")).to_have_value("/prod")
+    await console.submit("Create", {"Destination": "mail", "Routing key": "new"})
+    async with channel_in(cluster, "/prod") as channel:
+        exchange = await channel.get_exchange("orders")
+        await exchange.publish(aio_pika.Message(b"teapot"), "new")
+        queue = await channel.get_queue("mail")
+        assert (await queue.get(no_ack=True)).body == b"teapot"
+
+    await console.follow("Topics")
+    await console.press("Create topic")
+    await console.submit("Create", {"Name": "/prod/audit"})
+    await expect(console.page.get_by_role("heading", level=1)).to_have_text("/prod/audit")
+    await console.open("mqtt/mappings")
+    await console.press("Create mapping")
+    await console.submit(
+        "Create mapping", {"Topic filter": "a/#", "Name of the target": "/prod/audit"}
+    )
+    await expect(console.row("Mappings", "a/#").get_by_role("cell").first).to_have_text("/prod")
+
+
 async def test_a_name_is_shown_whole_and_found_as_it_is_shown(console, cluster):
     await console.page.set_viewport_size({"width": 1280, "height": 800})
     async with channel_in(cluster, "shop/eu") as channel:
@@ -33,7 +69,7 @@ async def test_a_name_is_shown_whole_and_found_as_it_is_shown(console, cluster):
         jobs = await channel.declare_queue("jobs", durable=True)
         await jobs.consume(aio_pika.IncomingMessage.ack)
         await console.open("connections?queue=shop/eu/jobs")
-        await console.shows("1 of the connections")
+        await expect(console.row("Connections", "shop/eu/jobs")).to_be_visible()
 
     await console.open("queues")
     cell = console.row("Queues", f"shop/eu/{LONG}").get_by_role("cell").first

@@ -28,6 +28,7 @@ from node.api.auth.quotas import PrincipalQuotas, Traffic
 from node.base.rpc.call import Deadline
 from node.base.work.pace import paced, pause_if_due
 from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.name_search import qualified_name
 from node.store.metadata.topics.names import escape
 from node.store.metadata.workers import worker_of
 from node.v1 import connections_pb2 as own
@@ -276,7 +277,8 @@ def _source_name(consumer: ConsumerState) -> str:
     """Returns a short name of the queue, group or topic from which a consumer receives."""
     topic = consumer.topic.removeprefix("default/")
     native = f"{topic}: {consumer.subscription}" if consumer.subscription else topic
-    return client_text(consumer.queue or consumer.group or native or consumer.name)
+    queue = consumer.queue and qualified_name(consumer.namespace, consumer.queue)
+    return client_text(queue or consumer.group or native or consumer.name)
 
 
 def _consumer_info(

@@ -2,6 +2,8 @@
 
 import { openForm } from "../components/form.js";
 import { mqtt } from "../lib/api.js";
+import { findTopic, storedName } from "../lib/names.js";
+import { findNamespace, locate } from "../lib/namespaces.js";
 import { confirmRemoval } from "./impact.js";
 
 /** @param {Api.MqttSession} session */
@@ -66,14 +68,28 @@ const MAPPING_FIELDS = [
   { name: "namespace", label: "Namespace", placeholder: "default", advanced: true },
 ];
 
+/** Returns the fields of a mapping that name its target. A topic's name may have the namespace.
+ * @param {string} kind
+ * @param {string} target
+ * @param {string | undefined} namespace */
+async function findTarget(kind, target, namespace) {
+  if (kind === "exchange") {
+    const exchange = await locate(namespace, target);
+    return { namespace: exchange.namespace, exchange: exchange.name };
+  }
+  const topic = namespace && !target.includes("/") ? storedName(target) : await findTopic(target);
+  return { namespace: namespace && (await findNamespace(namespace)), topic };
+}
+
 export function createMapping() {
   openForm({
     title: "Create mapping",
     fields: MAPPING_FIELDS,
     initial: { kind: "topic", direction: "MQTT_DIRECTION_BOTH", qos: 1 },
     submit: "Create mapping",
-    async run({ kind, target, ...fields }) {
-      await mqtt("SetMqttMapping", { mapping: { ...fields, [kind]: target }, must_be_new: true });
+    async run({ kind, target, namespace, ...fields }) {
+      const mapping = { ...fields, ...(await findTarget(kind, target, namespace)) };
+      await mqtt("SetMqttMapping", { mapping, must_be_new: true });
       return `Mapped ${fields.topic_filter} to ${target}.`;
     },
   });

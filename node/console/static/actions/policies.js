@@ -3,6 +3,7 @@
 import { openForm } from "../components/form.js";
 import { listAll, policies } from "../lib/api.js";
 import { count, exactQuantity } from "../lib/format.js";
+import { locate } from "../lib/namespaces.js";
 import { NAMESPACE } from "./exchanges.js";
 import { applyOrAsk } from "./impact.js";
 import { QUEUE_FIELDS } from "./queues.js";
@@ -122,8 +123,9 @@ export function createPolicy() {
     title: "Create policy",
     fields: [...IDENTITY_FIELDS, ...FIELDS],
     submit: "Create",
-    run({ name, namespace, is_operator, ...values }) {
-      const policy = { name, namespace, is_operator, ...policyOf(values) };
+    async run({ name, namespace, is_operator, ...values }) {
+      const named = await locate(namespace, name);
+      const policy = { ...named, is_operator, ...policyOf(values) };
       return save(name, async (how) => {
         const response = await policies("SetPolicy", { policy, must_be_new: true, ...how });
         if (how.validate_only && response.existed)

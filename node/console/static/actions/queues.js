@@ -2,7 +2,8 @@
 
 import { openForm } from "../components/form.js";
 import { routing } from "../lib/api.js";
-import { plural } from "../lib/format.js";
+import { plural, qualifiedName } from "../lib/format.js";
+import { locate } from "../lib/namespaces.js";
 import { href, navigate } from "../lib/router.js";
 import { DURABLE, NAMESPACE, switchField } from "./exchanges.js";
 import { purgeResult } from "./held-space.js";
@@ -148,9 +149,10 @@ export function createQueue() {
     async run({ name, namespace, partitions, replication_factor, stream, ...config }) {
       if (stream) Object.assign(config, { stream, durable: true });
       if (config.dead_letter_routing_key) config.dead_letter_exchange ??= "";
-      const request = { name, namespace, config, partitions, replication_factor };
+      const named = await locate(namespace, name);
+      const request = { ...named, config, partitions, replication_factor };
       const { already_existed } = await routing("DeclareQueue", request);
-      return already_existed ? "The queue already existed." : `Created ${name}.`;
+      return already_existed ? "The queue already existed." : `Created ${qualifiedName(named)}.`;
     },
   });
 }
@@ -159,7 +161,7 @@ export function createQueue() {
 export function purgeQueue({ name, namespace, topic }) {
   const request = { name, namespace, force: !topic };
   const wording = {
-    title: `Purge ${name}`,
+    title: `Purge ${qualifiedName({ namespace, name })}`,
     explanation: "This discards the waiting messages for good. Leased ones stay.",
     confirmName: name,
     submit: "Purge",
@@ -174,7 +176,7 @@ export function purgeQueue({ name, namespace, topic }) {
 export function deleteQueue({ name, namespace, topic }) {
   const request = { name, namespace, force: !topic };
   const wording = {
-    title: `Delete ${name}`,
+    title: `Delete ${qualifiedName({ namespace, name })}`,
     explanation:
       "The queue, its messages and its bindings are deleted. This cannot be undone. " +
       "Dead letters that wait for it stay in their queues until another is bound.",
@@ -184,6 +186,6 @@ export function deleteQueue({ name, namespace, topic }) {
   return confirmRemoval({ delete_queue: request }, wording, async (consent) => {
     await routing("DeleteQueue", { ...request, consent });
     navigate(href(["queues"]));
-    return `Deleted ${name}.`;
+    return `Deleted ${qualifiedName({ namespace, name })}.`;
   });
 }

@@ -189,9 +189,11 @@ export function createSubscription(topic) {
     ],
     initial: { topic: topic && shortName(topic) },
     submit: "Create",
-    async run({ topic, name, start, time, ...config }) {
+    async run({ topic: typed, name, start, time, ...config }) {
+      // A queue such as a/b is shown like the topic b of the namespace a.
+      const isUnchanged = topic && typed === shortName(topic);
       const created = await admin("CreateSubscription", {
-        topic: await findTopic(topic),
+        topic: isUnchanged ? topic : await findTopic(typed),
         name,
         config: await withStoredNames(config),
         start: startOf({ start, time }),

@@ -4,6 +4,7 @@ import { openForm } from "../components/form.js";
 import { changesOf } from "../components/settings.js";
 import { admin } from "../lib/api.js";
 import { plural, shortName } from "../lib/format.js";
+import { newTopicName } from "../lib/namespaces.js";
 import { href, navigate, topicHref } from "../lib/router.js";
 import { alterOrAsk, confirmRemoval } from "./impact.js";
 
@@ -157,7 +158,8 @@ export function createTopic() {
     ],
     submit: "Create",
     async run({ name, ...config }) {
-      const { topic, already_existed } = await admin("CreateTopic", { name, config });
+      const request = { name: await newTopicName(name), config };
+      const { topic, already_existed } = await admin("CreateTopic", request);
       navigate(topicHref(topic.name));
       return already_existed ? "The topic already existed." : `Created ${shortName(topic.name)}.`;
     },
