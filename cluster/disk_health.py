@@ -7,7 +7,8 @@ repeats what they see of a frozen process, in the same two steps:
     HANGING --> WITHDRAWN   It closes its connections to peers and clients, and refuses new ones.
 
 The first step costs no more than an election, so a single long flush disconnects nobody. The node
-returns when a flush is quick again.
+returns when a flush is quick again. If only the engine's background writes block, flushes still
+succeed, but the node accepts no entries. After a long time, that counts as a hanging flush.
 
 No duration alone shows that a disk is at fault, because a shared volume or a heavy load delays all
 nodes, and nothing is gained if they all withdraw. Heartbeats therefore carry each node's flush
@@ -42,6 +43,7 @@ _SLOW_AFTER_MS = 10_000
 _RECOVERY_MS = 30_000
 _RELAPSE_WEIGHT = 3  # A disk does not recover while it is slow for a quarter of the time.
 _REPEATED_HANG_MS = 60_000
+_PRESSURE_MS_MAX = 30_000  # A healthy disk can need seconds to work off a backlog of compactions.
 # These count election timeouts. Peers close their connections to a frozen node after four.
 _HANGING_AFTER, _WITHDRAWN_AFTER = 2, 5
 
@@ -79,6 +81,7 @@ class DiskHealth:
         self._recent_ms = deque([0.0], maxlen=_RECENT_FLUSHES)
         self._usual_ms = 0  # their median at the latest tick
         self._last_wait_ms = 0  # for the latest flush that has ended
+        self._pressure_ms = 0  # for how long the engine has refused entries without a break
         self._behind_ms = 0  # for how long the peers have been much faster than an overdue flush
         self._hang_ended_at_ms = -_REPEATED_HANG_MS
         self._slowness_ms = 0  # rises while the disk is much slower, and falls otherwise
@@ -95,7 +98,9 @@ class DiskHealth:
         That age is not counted in ticks, or a starved node would look faster than it is.
         """
         age_s = 0.0 if self._flushing_since is None else self._time() - self._flushing_since
-        return max(self._usual_ms, round(1000 * age_s))
+        # A node whose peers are about to be stuck as well must not take them for faster.
+        pressure_ms = self._pressure_ms - _PRESSURE_MS_MAX // 2
+        return max(self._usual_ms, round(1000 * age_s), pressure_ms)
 
     @property
     def wants_flush(self) -> bool:
@@ -125,14 +130,17 @@ class DiskHealth:
         self._recent_ms.append(duration_ms)
         if wait_ms >= _STALL_MS:
             logger.warning("the disk flushes again")
+        if self._pressure_ms > _PRESSURE_MS_MAX:
+            return
         if not self.hangs:
             self._behind_ms = 0
         elif wait_ms < _HANGING_AFTER * self._election_ms:
             self._enter(_State.WORKING)
 
-    def tick(self) -> None:
+    def tick(self, *, is_under_pressure: bool) -> None:
         self._now_ms += self._tick_ms
         self._usual_ms = round(median_low(self._recent_ms))
+        self._pressure_ms = self._pressure_ms + self._tick_ms if is_under_pressure else 0
         if _STALL_MS <= self._running_ms() < _STALL_MS + self._tick_ms:
             text = "the disk has not finished a flush for %d s: this node stores nothing until then"
             logger.error(text, _STALL_MS // 1000)
@@ -142,7 +150,7 @@ class DiskHealth:
     def _check_hang(self) -> None:
         if self._state is _State.WITHDRAWN:
             return  # It hears no peers.
-        wait_ms = self._running_ms()
+        wait_ms = max(self._running_ms(), self._pressure_ms - _PRESSURE_MS_MAX)
         if self.hangs:  # It stays so between two long flushes.
             wait_ms = max(wait_ms, self._last_wait_ms)
         if wait_ms < self._election_ms or not self._is_outpaced(wait_ms):

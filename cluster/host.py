@@ -602,7 +602,7 @@ class Host:
             self._outbox.send(beat=True)
 
     def _check_disk(self) -> None:
-        self.disk.tick()
+        self.disk.tick(is_under_pressure=self.engine.pressure >= 1.0)
         if not (self._flushing or self._stopped) and self.disk.wants_flush:
             self.engine.write(self.engine.new_batch())  # Without a write, nothing would be synced.
             self._start_flush()

@@ -95,6 +95,21 @@ async def test_a_node_whose_disk_hangs_withdraws_and_returns(scene, *, workers):
     assert scene.led_by(3)
 
 
+@pytest.mark.parametrize("stuck", [(3,), (1, 2, 3)], ids=["one", "all"])
+@with_topic
+async def test_blocked_background_writes_count_as_a_hang_unless_all_have_them(scene, *, stuck):
+    (disk,) = scene.disks(3)
+    for engine in scene.engines(*stuck):
+        engine.pressure = 1.0
+    await scene.stays_calm(29)
+    await asyncio.sleep(6)
+    assert disk.withdrawal.is_active == (len(stuck) == 1)
+    for engine in scene.engines(*stuck):
+        engine.pressure = 0.0
+    await asyncio.sleep(2)
+    assert await scene.health() == []
+
+
 @with_topic
 async def test_one_long_flush_disconnects_nobody(scene):
     (disk,) = scene.disks(3)
