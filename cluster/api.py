@@ -34,6 +34,7 @@ from cluster.controller.partition_driver import PartitionDriver
 from cluster.controller.reconciler import Reconciler
 from cluster.controller.tables import Changes
 from cluster.disk_health import DiskHealth
+from cluster.divergence import Conflict, stored_entry
 from cluster.duplicates import DuplicateNode, Duplicates
 from cluster.founding import GREET, REGISTER, Founding, Membership, announced, check_registrant
 from cluster.group import OF_ONE_GROUP, Group
@@ -97,6 +98,7 @@ __all__ = [
     "ClusterOptions",
     "ClusterTime",
     "Codec",
+    "Conflict",
     "ControllerAccess",
     "ControllerReplaced",
     "ControllerUnavailable",
@@ -136,6 +138,7 @@ __all__ = [
     "UnknownMachineVersion",
     "begin_run",
     "peer_method",
+    "stored_entry",
 ]
 
 logger = logging.getLogger(__name__)
@@ -245,7 +248,7 @@ class Cluster:
         self._initial_peers = InitialPeers(
             me=me, peers=bootstrap.initial_peers, calls=self.calls, controller=self.controller
         )
-        self._resumption = Resumption(me, host, self.controller, self.recovery)
+        self.resumption = Resumption(me, host, self.controller, self.recovery)
         self._claims = Claims(
             me, host, self.controller, self._founding, self._write_membership, platform.failed
         )
@@ -335,10 +338,10 @@ class Cluster:
 
     async def _resume(self) -> None:
         has_peers = len(self._bootstrap.initial_peers) > 1
-        if replica_id := await self._resumption.resume_controller(has_peers=has_peers):
+        if replica_id := await self.resumption.resume_controller(has_peers=has_peers):
             self._restart_with_controller_replica(replica_id)
         else:
-            await self._resumption.resume_partitions()
+            await self.resumption.resume_partitions()
 
     async def await_stranded(self) -> None:
         """Returns when this empty node cannot expect to join its cluster; see Founding."""

@@ -343,6 +343,12 @@ class Group:
         self.core.go_on_alone()
         self._request_turn(self)
 
+    def withdraw(self) -> None:
+        """Keeps this replica out of its group from now on, like a salvaged one."""
+        self.core.become_follower(term=self.core.term, leader_id=0)
+        self.core.is_salvaged = True
+        self._request_turn(self)
+
     def tick(self) -> bool:
         """Catches up on deferred work. Returns whether it has added to the engine's open batch.
 
@@ -465,6 +471,8 @@ class Group:
             entries = entries[: len(replies)]
             self.core.put_back_committed(entries[-1].index)
         self.core.applied(entries[-1].index)
+        if self.core.options.announce_commit:
+            self._store_commit_index(batch)
         self.entries_since_checkpoint += len(entries)
         has_more = self.core.has_committed
         if not has_more:
@@ -478,6 +486,13 @@ class Group:
             self._answer_reads()
         self._notify_leadership()
         return has_more
+
+    def _store_commit_index(self, batch: WriteBatch) -> None:
+        """The node acts on its catalog, for example by creating replicas. If the cluster forgets
+        these entries, they must count as a conflict (divergence.py) instead of being truncated."""
+        stored = self.log.hard_state
+        if stored.commit_index < self.applied_index:
+            self.log.put_hard_state(batch, stored._replace(commit_index=self.applied_index))
 
     def _answer_reads(self) -> None:
         applied = self.core.log.applied_index

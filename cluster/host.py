@@ -30,6 +30,7 @@ from cluster.commit_notifier import CommitNotifier
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.deferred import DeferredProposals
 from cluster.disk_health import DiskHealth
+from cluster.divergence import Divergences
 from cluster.entry_repair import EntryRepairer
 from cluster.group import OF_ONE_GROUP, Group
 from cluster.group_clocks import GroupClocks
@@ -148,6 +149,7 @@ class Host:
 
     def _build_catch_ups(self) -> None:
         engine, options = self.engine, self.options
+        self.divergences = Divergences(self.calls, self.groups, self.peers.node_of)
         self._laggards = Laggards(self.peers, self.calls, self._tasks, self.transfers, self._want)
         self._catch_ups = CatchUps(self.transfers, self.groups)
         self._catch_ups.serve(self.calls)
@@ -169,6 +171,7 @@ class Host:
             claim=self._intake.claim,
             checkpoint=self.checkpointer.checkpoint,
             node_of=self.peers.node_of,
+            verify=self.divergences.check_catch_up,
             installed=self._want,
             failed=self._stop_group,
         )
@@ -651,6 +654,8 @@ class Host:
                 )
                 continue
             try:
+                if self.divergences.rejects(group, message):
+                    continue
                 if type(message) is Heartbeat and message.leader_commit > group.last_index:
                     raise LostDurableData(  # for example, an older copy of the data directory
                         f"group {group_id} ends at {group.last_index} here, and this node had"

@@ -3,11 +3,14 @@
 A group that has a leader provides a new copy. A group whose replicas are all on this machine has no
 better copy to wait for, and is recovered. The same holds after a restore of several nodes, once all
 replicas of the group have reported their logs. Any other group waits for an operator.
+
+A replica that has diverged from its leader (divergence.py) is replaced in the same way.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from contextlib import suppress
 
 from google.protobuf.empty_pb2 import Empty
@@ -16,6 +19,7 @@ from cluster.calls import peer_method
 from cluster.controller import commands as c
 from cluster.controller.access import ControllerAccess, ControllerUnavailable
 from cluster.controller.model import CONTROLLER_GROUP_ID, CatalogGroup
+from cluster.divergence import Conflict
 from cluster.group import Group
 from cluster.host import Host
 from cluster.interfaces import PeerError
@@ -81,6 +85,38 @@ class Resumption:
             for row, replica in assigned
             if row.group_id != CONTROLLER_GROUP_ID and replica.replica_id < host.salvage_marks.below
         ]
+        await self._resume(waiting)
+
+    async def withdraw_diverged(self) -> list[Conflict]:
+        """Waits for replicas whose opponents lead a majority, and makes them count as salvaged.
+
+        The mark is not stored, because a restarted replica finds the same conflict again.
+        """
+        withdrawn: list[Conflict] = []
+
+        async def withdraw_if_led(conflict: Conflict) -> None:
+            group = conflict.group
+            with suppress(PeerError):
+                await self._require_leader(conflict.node_id, group)
+                if group.failure is None and not group.is_salvaged:
+                    group.withdraw()
+                    withdrawn.append(conflict)
+
+        while not withdrawn:
+            conflicts = await self._host.divergences.take_pending()
+            for first in range(0, len(conflicts), _AT_ONCE):
+                async with TaskGroup("divergence") as tasks:
+                    for conflict in conflicts[first : first + _AT_ONCE]:
+                        tasks.start(withdraw_if_led(conflict), name="confirm")
+        return withdrawn
+
+    async def replace(self, withdrawn: Iterable[Group]) -> None:
+        """Returns when these replicas of partitions have been replaced, which deletes them."""
+        await self._resume([(group.group_id, group.replica_id) for group in withdrawn])
+
+    async def _resume(self, waiting: list[tuple[int, int]]) -> None:
+        """Takes pairs of a group id and a replica id."""
+        host = self._host
         while waiting := [pair for pair in waiting if self._may_be_salvaged(*pair)]:
             opened = filter(None, (host.groups.get(group_id) for group_id, _ in waiting))
             due = [group for group in opened if self._is_due(group)][:_AT_ONCE]
@@ -113,13 +149,17 @@ class Resumption:
     async def _attempt(self, group: Group) -> None:
         with suppress(*_RETRIED):
             if leader := self._host.peers.leader_node(group.group_id):
-                request = pb.RecoveryRequest(group_id=group.group_id)
-                await self._host.calls.ask(leader, _CONFIRM, request, timeout_s=_CONFIRM_TIMEOUT_S)
+                await self._require_leader(leader, group)
                 command = c.ReplaceReplica(group_id=group.group_id, replica_id=group.replica_id)
                 await self._controller.propose(command)
             else:
                 await self._recover_if_local(group.group_id)
                 await self._recover_if_restored(group.group_id)
+
+    async def _require_leader(self, node_id: int, group: Group) -> None:
+        """Raises PeerError unless a majority of the group follows that node."""
+        request = pb.RecoveryRequest(group_id=group.group_id)
+        await self._host.calls.ask(node_id, _CONFIRM, request, timeout_s=_CONFIRM_TIMEOUT_S)
 
     async def _replace_controller_replica(self) -> int:
         """The local catalog no longer advances, and may even have the wrong id for the replica."""

@@ -213,7 +213,8 @@ class CatchUpFetcher:
 
     At most `fetched_max` fetches run at a time, and as many urgent ones. Each is retried with
     backoff while its replica still needs it. `has_room` reports whether a group may write bulk
-    data, and `claim` holds its space. `failed` stops a replica that cannot continue.
+    data, and `claim` holds its space. `verify` compares a replica's log with that of the sender,
+    and may end the request. `failed` stops a replica that cannot continue.
     """
 
     def __init__(
@@ -228,6 +229,7 @@ class CatchUpFetcher:
         claim: Callable[[int, int], AbstractContextManager[Claim]],
         checkpoint: Callable[[Group, Callable[[], None]], Awaitable[None]],
         node_of: Callable[[int], int],
+        verify: Callable[[Group, int], Awaitable[None]],
         installed: Callable[[Group], None],
         failed: Callable[[Group, BaseException], None],
     ) -> None:
@@ -241,6 +243,7 @@ class CatchUpFetcher:
         self._claim = claim
         self._checkpoint = checkpoint
         self._node_of = node_of
+        self._verify = verify
         self._installed = installed
         self._failed = failed
         self._running: dict[Group, asyncio.Task[None]] = {}
@@ -367,6 +370,9 @@ class CatchUpFetcher:
             raise PeerError(
                 "UNREACHABLE", f"nobody knows where replica {install_request.sender} is"
             )
+        await self._verify(group, install_request.sender)
+        if self._install_request(group) is None:
+            return
         difference = None if attempts.needs_complete_copy else attempts.surveyed
         request = CatchUpRequest(
             group_id=group.group_id,

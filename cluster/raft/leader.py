@@ -321,6 +321,10 @@ def on_append_reply(state: RaftState, message: AppendEntriesReply) -> None:
         progress.refused(prev_index=message.match_index, probe_index=probe)
         return
     if message.match_index > state.log.last_index:
+        if state.log.last_index == lead.first_index_of_term:
+            # The replica has diverged, but may have this no-op from another leader of the term.
+            # One more entry shows it the difference; see cluster/divergence.py.
+            append(state, lead, EntryKind.NOOP, [b""])
         return  # it cannot refer to this log, so it must not count toward a commit
     if progress.may_lag and not message.may_lag:
         lead.heartbeat_elapsed = state.options.heartbeat_ticks  # It has missed announcements.

@@ -382,7 +382,7 @@ class Node:
             set_avoids_leadership=broker.cluster.set_avoids_leadership,
             set_disk_full=broker.cluster.set_disk_full,
             space=broker.cluster.space,
-            set_aside=set_aside.SetAsideData(folder.path, folder.keyring),
+            set_aside=set_aside.SetAsideData(folder.path, folder.keyring, folder.copy_aside),
             encryption=self._encryption,
         )
 
@@ -577,6 +577,8 @@ def _change_before_restart(
     reason = str(error)
     if isinstance(error, MistakenFounding) and error.is_unused:
         return partial(DataFolder.set_aside, reason=reason, rejoins=error.claimed_by)
+    if isinstance(error, set_aside.CatalogDiverged):
+        return partial(DataFolder.set_aside, reason=reason, findings=error.findings)
     # The cluster may have accepted the empty node just when it turned to its salvaged data.
     was_replaced = isinstance(error, NotAMember) and node.broker and node.broker.cluster.is_salvaged
     if isinstance(error, _DATA_LOST) or was_replaced:

@@ -94,6 +94,7 @@ from node.delivery.kafka_groups.share_offsets import ShareOffsets
 from node.delivery.kafka_groups.share_queues import ShareQueues, ShareTopics
 from node.delivery.redis_groups.service import RedisGroupService
 from node.delivery.service import ConsumeService
+from node.log.events.diverged_replicas import DivergedReplicas
 from node.log.events.service import EventLog
 from node.log.placement.tiering import TieringChecks
 from node.log.produce.disk_admission import DiskAdmission
@@ -238,6 +239,8 @@ class Services:
         )
         self._objects = CatalogObjects(self._access, self._random)
         self._events = EventLog(cluster, router, counters, self._tasks)
+        diverged = DivergedReplicas(cluster, router.catalog, self._events, disk.set_aside)
+        self._tasks.start(diverged.run(), name="diverged replicas")
         self._window = FanOutWindow(lambda group_id: router.leadership(group_id) is not None)
         self._build_access_control()
         self._build_dead_letters()

@@ -36,7 +36,7 @@ from node.store.metadata.topics.topic_settings import FEATURE_LEVEL
 from node.store.replica.local import LocalReplica
 from node.store.salvage.replicas import Replicas
 from node.store.storage.folder import FolderIdentity
-from node.store.storage.set_aside import SetAsideData
+from node.store.storage.set_aside import CatalogDiverged, SetAsideData
 from quorumq.testing.in_process import InProcessChannel, InProcessNetwork, InProcessServer
 from tests.simulation.loop import SimClock
 from tests.simulation.machines import SimMachine, voter_violation
@@ -115,8 +115,9 @@ class SimNode:
         def task_failed(name: str, error: BaseException) -> None:
             if self.parent_id and type(error) is NotAMember:
                 return  # its machine deletes it
-            if isinstance(error, ControllerReplaced | NodeRestored):
-                self._restarting = asyncio.get_running_loop().create_task(self._restart(run))
+            if isinstance(error, ControllerReplaced | NodeRestored | CatalogDiverged):
+                restart = self._restart(run, wipe=isinstance(error, CatalogDiverged))
+                self._restarting = asyncio.get_running_loop().create_task(restart)
             elif run != self.crashed_run:  # else: no process is there to fail any more
                 self.cluster.task_failed(f"{name} of node {self.node_id}", error)
 
@@ -264,9 +265,9 @@ class SimNode:
         await self.engine.sync()
         return replicas.findings
 
-    async def _restart(self, run: int) -> None:
+    async def _restart(self, run: int, *, wipe: bool) -> None:
         if self.is_up and self.runs == run:
-            await self.crash()
+            await self.crash(wipe=wipe)
             if self.runs == run:
                 self.start()
 

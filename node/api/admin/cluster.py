@@ -270,9 +270,10 @@ class AdminCluster:
 
     def _set_aside_here(self) -> Iterator[pb.SetAsideDirectory]:
         for aside in self.disk.set_aside:
-            findings = aside.findings or []
+            findings = [*aside.diverged, *(aside.findings or ())]
             if (more := len(findings) - _FINDINGS_MAX) > 0:
-                findings = [*findings[:_FINDINGS_MAX], f"and {more:,} more in salvage.txt"]
+                file = "diverged.txt" if aside.findings is None else "salvage.txt"
+                findings = [*findings[:_FINDINGS_MAX], f"and {more:,} more in {file}"]
             yield pb.SetAsideDirectory(
                 path=str(aside.path),
                 member_id=self.cluster.node_id,

@@ -129,7 +129,8 @@ def describe_set_aside(
 ) -> str:
     """Returns one line for `cluster health`."""
     findings = "; ".join(aside.findings)
-    salvage = f" Salvaged with these findings: {findings}." if aside.findings else ""
+    heading = "Salvaged with these findings" if aside.is_salvaged else "Findings"
+    salvage = f" {heading}: {findings}." if aside.findings else ""
     reason = "" if aside.reason in aside.findings else f" ({aside.reason})"
     advice = f"Delete it with `quorumq cluster delete-set-aside {node.node_id}`"
     if cluster.counts.leaderless_partitions or not cluster.HasField("controller"):

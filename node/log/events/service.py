@@ -53,6 +53,7 @@ class EventLog:
         self._writer = EventLogWriter(cluster, counters)
         self.add = self._writer.add
         self.record = self._writer.record
+        self.send_last = self._writer.send_last
         self._has_tallies = asyncio.Event()
         self.unroutable = UnroutableMessages(counters, self._has_tallies.set)
         self._tallies = Counter[tuple[Describe, tuple[Hashable, ...]]]()

@@ -10,13 +10,16 @@ import asyncio
 import logging
 from collections import Counter, defaultdict
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import NoReturn
 
 from cluster.api import Cluster, ControllerUnavailable, TokenBucket
+from cluster.interfaces import PeerError
 from node.base.background.timing import SLOW_RETRY_S, retry, wait_at_most
 from node.base.counters import NodeCounters
+from node.base.rpc.call import Deadline
 from node.store.metadata.events.model import (
     BROKER,
     EventCaller,
@@ -37,6 +40,7 @@ WAIT_S = 0.5  # Nobody waits longer for a write, so that a lost controller holds
 _PROMPT_PER_S = 1
 _PROMPT_BURST = 20
 _EVENTS_PER_COMMAND = 100
+_LAST_EVENTS_S = 5.0
 _DETAIL_CHARACTERS_MAX = 500
 
 # These limit the events of one kind between two writes. Further events are summarized by source.
@@ -163,6 +167,17 @@ class EventLogWriter:
         if self._latest_written is not None:
             await wait_at_most(min(within_s, WAIT_S), self._latest_written.wait())
 
+    async def send_last(self) -> None:
+        """Sends the pending events from a node whose catalog no longer advances, and so would never
+        show a write. It gives up after a few seconds."""
+        events, self._pending = self._pending.events(), PendingEvents()
+        deadline = Deadline(_LAST_EVENTS_S)
+        for first in range(0, len(events), _EVENTS_PER_COMMAND):
+            command = self._command(events[first : first + _EVENTS_PER_COMMAND], is_awaited=True)
+            ask = partial(self._cluster.controller.ask_leader, command)
+            with suppress(PeerError):
+                await retry(ask, deadline, on=PeerError)
+
     async def run(self) -> NoReturn:
         try:
             while True:
@@ -189,10 +204,12 @@ class EventLogWriter:
             if event.deleted and event.caller == BROKER and event.messages > 0:
                 name = f"{event.resource.namespace}/{event.resource.name}"
                 logger.info("deleted %r with %d messages: %s", name, event.messages, event.detail)
-        self._writer = replace(self._writer, sequence=self._writer.sequence + 1)
-        command = RecordEvents(writer=self._writer, events=tuple(events), is_awaited=is_awaited)
-        propose = partial(self._cluster.controller.propose, command)
+        propose = partial(self._cluster.controller.propose, self._command(events, is_awaited))
         await retry(propose, on=ControllerUnavailable, pause_s=SLOW_RETRY_S)
+
+    def _command(self, events: Sequence[StoredEvent], is_awaited: bool) -> RecordEvents:
+        self._writer = replace(self._writer, sequence=self._writer.sequence + 1)
+        return RecordEvents(writer=self._writer, events=tuple(events), is_awaited=is_awaited)
 
     def _cancel_timer(self) -> None:
         if self._timer is not None:

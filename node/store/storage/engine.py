@@ -347,6 +347,15 @@ class RocksEngine:
         await self._compactor.rewrite_blobs(last_number)
         self._space_sampled_at = 0.0
 
+    def copy_to(self, path: Path) -> None:
+        """Creates a database with the present rows, which shares the tables and blob files. It
+        blocks while the memtable is flushed. Raises OSError and StorageError."""
+        self._write_open_batch()
+        try:
+            rocksdict.Checkpoint(self._database).create_checkpoint(str(path))
+        except Exception as error:
+            raise OSError(f"cannot copy the database to {path}: {error}") from error
+
     def release_memory(self) -> None:
         """Empties the block cache, and starts to flush the memtable. Raises StorageError."""
         self._write_open_batch()

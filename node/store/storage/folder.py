@@ -30,6 +30,7 @@ import secrets
 import shlex
 import shutil
 import time
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -82,6 +83,7 @@ STANDALONE = "standalone"
 APPLIED_DEFINITIONS = "standalone.applied"
 STANDALONE_TEMPORARY = "standalone.new"
 REASON = "reason.txt"
+DIVERGED = "diverged.txt"
 _TEMPORARY = ".new"
 MIGRATION_TRIAL = "migration-trial"
 _OWN_FILES = (
@@ -237,15 +239,37 @@ class DataFolder:
         except OSError as error:
             raise StorageError(f"cannot write {self.path / _IDENTITY}: {error}") from error
 
-    def set_aside(self, reason: str, *, rejoins: str | None = None) -> None:
+    def copy_aside(self, reason: str, findings: Sequence[str]) -> Path:
+        """Sets a copy of the open database aside, and returns its directory. The copy shares the
+        large files. Raises OSError, and then leaves no directory."""
+        copy = self.path / SALVAGED
+        shutil.rmtree(copy, ignore_errors=True)
+        try:
+            copy.mkdir()
+            data_key.copy_key(self.path, copy)
+            for name in (MARK, _IDENTITY):  # The mark must not be ahead of the database.
+                write_durably(copy / name, (self.path / name).read_bytes())
+            self.database.copy_to(copy / ENGINE)
+            _write_notes(copy, reason, findings, self.data_key)
+            aside = copy.rename(_next_aside(self.path))
+        finally:
+            shutil.rmtree(copy, ignore_errors=True)
+        sync_directory(self.path)
+        _log.critical("a copy of the data of node %d was set aside in %s", self.node_id, aside)
+        return aside
+
+    def set_aside(
+        self, reason: str, *, rejoins: str | None = None, findings: Sequence[str] = ()
+    ) -> None:
         """Quarantines all data after a loss, such as a corrupt log or checkpoint, and continues
         with a new incarnation and a new, empty `engine`. Raises StartupError.
 
-        `rejoins` is the id of the cluster to return to, if it is not that of the data.
+        `rejoins` is the id of the cluster to return to, if it is not that of the data. `findings`
+        say what the data has that the cluster lacks.
         """
         self.engine.close()
         with using_folder(self.path):
-            self._set_aside(reason)
+            self._set_aside(reason, findings)
             former = rejoins or self._identity.former_cluster_id
             self._initialise(replace(self._identity, former_cluster_id=former))
 
@@ -378,8 +402,8 @@ class DataFolder:
         if key.has_clear_text:
             hide_names(self.engine)
 
-    def _set_aside(self, reason: str) -> None:
-        aside = move_aside(self.path, reason, self.data_key)
+    def _set_aside(self, reason: str, findings: Sequence[str] = ()) -> None:
+        aside = move_aside(self.path, reason, self.data_key, findings)
         former = self._identity.cluster_id or self._identity.former_cluster_id
         self._identity = FolderIdentity(self._identity.node_id, "", former_cluster_id=former)
         self.lost_durable_data = reason
@@ -439,21 +463,34 @@ def lock_folder(path: Path) -> int:
         return take_lock(path)
 
 
-def move_aside(folder: Path, reason: str, key: DataKey | None = None) -> Path:
+def move_aside(
+    folder: Path, reason: str, key: DataKey | None = None, findings: Sequence[str] = ()
+) -> Path:
     """Moves a node's data into a new directory within its folder, and returns that. The identity
     moves last, so that after an interruption the rest still counts as lost. Raises OSError."""
-    suffixes = (aside.name.removeprefix(SET_ASIDE) for aside in folder.glob(f"{SET_ASIDE}*"))
-    last_number = max((int(suffix) for suffix in suffixes if suffix.isdecimal()), default=0)
-    aside = folder / f"{SET_ASIDE}{last_number + 1}"
+    aside = _next_aside(folder)
     aside.mkdir()
     data_key.copy_key(folder, aside)
-    (aside / REASON).write_bytes(data_key.seal_note(reason + "\n", key))
+    _write_notes(aside, reason, findings, key)
     for name in (ENGINE, MARK, PRESERVED_LOGS, _IDENTITY):
         if (folder / name).exists():
             (folder / name).rename(aside / name)
     sync_directory(aside)
     sync_directory(folder)
     return aside
+
+
+def _next_aside(folder: Path) -> Path:
+    suffixes = (aside.name.removeprefix(SET_ASIDE) for aside in folder.glob(f"{SET_ASIDE}*"))
+    last_number = max((int(suffix) for suffix in suffixes if suffix.isdecimal()), default=0)
+    return folder / f"{SET_ASIDE}{last_number + 1}"
+
+
+def _write_notes(aside: Path, reason: str, findings: Sequence[str], key: DataKey | None) -> None:
+    (aside / REASON).write_bytes(data_key.seal_note(reason + "\n", key))
+    if findings:
+        text = "".join(f"{finding}\n" for finding in findings)
+        write_durably(aside / DIVERGED, data_key.seal_note(text, key))
 
 
 def has_data(folder: Path) -> bool:

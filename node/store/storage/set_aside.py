@@ -1,44 +1,77 @@
-"""Finds, describes and deletes the directories into which a node has moved damaged data."""
+"""Finds, describes and deletes the directories with a node's damaged or diverged data."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import shutil
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from cluster.interfaces import LostDurableData
 from node.base.encryption.keys import Keyring
 from node.base.file_access import ACCESS_ERRNOS
 from node.base.startup import StartupError, using_folder
 from node.store.storage.data_key import load_key, open_note, seal_note
 from node.store.storage.durability import write_durably
-from node.store.storage.folder import ENGINE, REASON, SET_ASIDE, FolderIdentity, read_identity
+from node.store.storage.folder import (
+    DIVERGED,
+    ENGINE,
+    REASON,
+    SET_ASIDE,
+    FolderIdentity,
+    read_identity,
+)
 
 _FINDINGS = "salvage.txt"
 
 
+class CatalogDiverged(LostDurableData):
+    """The node must set all its data aside. `findings` say what it has that the cluster lacks."""
+
+    def __init__(self, reason: str, findings: Sequence[str]) -> None:
+        super().__init__(reason)
+        self.findings = findings
+
+
 @dataclass(frozen=True, slots=True)
 class SetAside:
-    """Describes one directory. `findings` is None unless the node uses data salvaged from it."""
+    """Describes one directory. `findings` is None unless the node uses data salvaged from it.
+    `diverged` says what it has that the cluster lacks."""
 
     path: Path
     size_bytes: int
     reason: str
     findings: list[str] | None
+    diverged: list[str]
 
 
 class SetAsideData:
-    """The set-aside directories that existed when the node started. None appears while it runs."""
+    """The set-aside directories of a node. `copy` is `DataFolder.copy_aside`, which a simulated
+    node lacks."""
 
-    def __init__(self, folder: Path | None, keyring: Keyring | None = None) -> None:
+    def __init__(
+        self,
+        folder: Path | None,
+        keyring: Keyring | None = None,
+        copy: Callable[[str, Sequence[str]], Path] | None = None,
+    ) -> None:
+        self._copy = copy
         self._found = (
             [_describe(aside, keyring) for aside in _directories(folder)] if folder else []
         )
 
     def __iter__(self) -> Iterator[SetAside]:
         return (aside for aside in self._found if aside.path.exists())
+
+    def add_copy(self, reason: str, findings: Sequence[str]) -> None:
+        """Sets a copy of the running node's data aside. Raises OSError."""
+        if self._copy is None:
+            return
+        path = self._copy(reason, findings).absolute()
+        earlier = [one for one in self._found if one.path != path]  # A deleted one had that name.
+        self._found = [*earlier, SetAside(path, _size_bytes(path), reason, None, list(findings))]
 
     async def delete(self, aside: Path) -> None:
         """Deletes a directory, which stays listed if that is interrupted. Raises OSError."""
@@ -114,11 +147,20 @@ def _identity(folder: Path) -> FolderIdentity | None:
     return None
 
 
-def _describe(aside: Path, keyring: Keyring | None) -> SetAside:
+def _size_bytes(aside: Path) -> int:
     sizes = dict[int, int]()  # by inode
-    findings = None
     with contextlib.suppress(OSError):
         for file in aside.rglob("*"):
             sizes[file.stat().st_ino] = file.stat().st_size  # Write-ahead logs have two links.
+    return sum(sizes.values())
+
+
+def _describe(aside: Path, keyring: Keyring | None) -> SetAside:
+    findings = None
+    with contextlib.suppress(OSError):
         findings = open_note(aside, _FINDINGS, keyring).splitlines()
-    return SetAside(aside.absolute(), sum(sizes.values()), reason_of(aside, keyring), findings)
+    diverged = []
+    with contextlib.suppress(OSError):
+        diverged = open_note(aside, DIVERGED, keyring).splitlines()
+    reason = reason_of(aside, keyring)
+    return SetAside(aside.absolute(), _size_bytes(aside), reason, findings, diverged)

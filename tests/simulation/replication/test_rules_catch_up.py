@@ -212,6 +212,7 @@ def fetch_from(sender: Sender, group: Group, tasks: TaskGroup) -> None:
         claim=lambda _group_id, size: nullcontext(Claim(Purpose.CATCH_UP, size)),
         checkpoint=lambda _group, _freezing: asyncio.sleep(0),
         node_of=host.peers.node_of,
+        verify=lambda _group, _sender: asyncio.sleep(0),
         installed=host._want,
         failed=host._stop_group,
     )

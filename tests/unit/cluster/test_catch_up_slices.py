@@ -177,6 +177,7 @@ def fetch(group: Group, arrived: Arrived, tasks: TaskGroup, installed: asyncio.E
         claim=lambda _group_id, size: nullcontext(Claim(Purpose.CATCH_UP, size)),
         checkpoint=lambda _group, _freezing: asyncio.sleep(0),
         node_of=lambda _replica_id: 1,
+        verify=lambda _group, _sender: asyncio.sleep(0),
         installed=lambda _group: installed.set(),
         failed=lambda _group, error: pytest.fail(repr(error)),
     ).fetch(group)

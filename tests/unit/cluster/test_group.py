@@ -148,6 +148,7 @@ async def test_a_replica_need_not_wait_for_the_catch_up_of_the_one_it_replaces()
             claim=lambda _group_id, size: nullcontext(Claim(Purpose.CATCH_UP, size)),
             checkpoint=lambda _group, _freezing: asyncio.sleep(0),
             node_of=lambda replica_id: replica_id,
+            verify=lambda _group, _sender: asyncio.sleep(0),
             installed=lambda _group: None,
             failed=lambda _group, _error: None,
         )

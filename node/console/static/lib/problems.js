@@ -250,7 +250,8 @@ export function* nodeProblems(node, sample) {
     yield problem("critical", `${name} has replicas from a damaged or restored disk`, advice);
   }
   for (const aside of node.set_aside) {
-    const found = aside.findings.length ? ` The salvage found: ${aside.findings.join("; ")}.` : "";
+    const heading = aside.is_salvaged ? "The salvage found" : "Findings";
+    const found = aside.findings.length ? ` ${heading}: ${aside.findings.join("; ")}.` : "";
     const advice = `${aside.path} holds ${size(aside.size_bytes)} (${aside.reason}).${found} Delete it with quorumq cluster delete-set-aside ${node.node_id}.`;
     yield problem("warning", `${name} has set damaged data aside`, advice);
   }
