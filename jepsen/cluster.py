@@ -48,6 +48,7 @@ class TestedNode:
         self.data_dir = folder / "data" / str(node_id)
         self.log_path = folder / f"node-{node_id}.log"
         self.environment: dict[str, str] = {}
+        self.libraries: set[Path] = set()  # to preload, besides those in `environment`
         self.settings: dict[str, object] = {
             name: f"{address_of(node_id)}:{port}" for name, port in _PORTS.items()
         }
@@ -96,7 +97,9 @@ class TestedNode:
         assert not self.is_running, f"node {self.node_id} runs already"
         flags = [f"--{name.replace('_', '-')}={value}" for name, value in self.settings.items()]
         own = (f"--node-id={self.node_id}", f"--data-dir={self.data_dir}")
-        variables = [f"{name}={value}" for name, value in self.environment.items()]
+        libraries = [*self.environment.get("LD_PRELOAD", "").split(), *sorted(self.libraries)]
+        environment = self.environment | {"LD_PRELOAD": " ".join(map(str, libraries))}
+        variables = [f"{name}={value}" for name, value in environment.items()]
         command = self._hosts.command(
             self.node_id, "env", *variables, self._program, "serve", *own, *flags
         )
@@ -115,6 +118,8 @@ class TestedNode:
         self.is_wanted = False
         if self._process is not None:
             self.signal_all(signal.SIGKILL)
+            if self.disk is not None and self.is_running:
+                self.disk.hang(None)  # The process cannot end while it waits for its disk.
             self._process.wait()
             if self.workers > 1:
                 processes.wait_until_ended(self.pid)

@@ -156,6 +156,10 @@ shared subscription. A batch is repeated on later connections, as the protocol d
     mqtt-deliver    {inbox} → the same and {values} that the client passes to its application
     drain           {}: with its `ok` no inbox delivers any more
 
+**pinned**: each connection is a process, and stays with one node.
+
+    probe         {node, request}; `fail`: a consumer received nothing, or a message was refused
+
 **registers**:
 
     read          [register, null] → [register, value]; null: it was never written

@@ -56,6 +56,8 @@ TWO_SITES = (
     "--set=checkpoint_entries_max=100",
     IN_TURN,
 )
+HANGING_DISKS = "hanging-disk:flushes,hanging-disk:writes"
+SICK_DISKS = f"{HANGING_DISKS},slow-disk:one"
 SUITES = {
     # Every protocol meets faults once. Runs are shared, because starting and draining are slow.
     "ci": (
@@ -75,6 +77,12 @@ SUITES = {
                 OTHER_FAULTS,
                 (*SOON_DEAD, IN_TURN, "--nodes=4", "--partitions=2", "--rate=200"),
                 20,
+            ),
+            Mix(
+                "log,pinned",
+                HANGING_DISKS,
+                (IN_TURN, "--nodes=3", "--partitions=3", "--rate=200"),
+                1,
             ),
         ),
     ),
@@ -139,6 +147,10 @@ SUITES = {
             Mix(JMS, "kill,partition,pause", (*SECURE, IN_TURN, "--nodes=3", "--rate=600"), 45),
             Mix("bystanders", "rolling-restart:planned", (IN_TURN, "--nodes=3"), 1),
             Mix("log,queue", "clone,kill", (*SECURE, *WORKERS, IN_TURN), 60),
+            Mix("log,queue,amqp,pinned", SICK_DISKS, (IN_TURN, "--rate=600")),
+            Mix("log,queue,pinned", SICK_DISKS, (*SECURE, *WORKERS, IN_TURN, "--rate=450")),
+            Mix("log,pinned", "slow-disk:lasting", (IN_TURN, "--nodes=3", "--rate=200"), 1),
+            Mix("bank,redis,mqtt", "hanging-disk,slow-disk,power-loss", ("--rate=600",)),
         ),
     ),
 }

@@ -50,6 +50,8 @@ KINDS = {
     "unbalanced": "Transfers between accounts created or destroyed money.",
     "stuck": "A step into or out of a full disk did not end, although no fault was active.",
     "delayed": "A light client waited too long, although no fault was active.",
+    "held-up": "A node with a slow or hanging disk held up the clients of other nodes.",
+    "not-back": "A node did not return by itself when its disk worked again.",
     "disturbed": "A light client saw an error other than the closing of a stopping node's link.",
     "unhealthy": "`cluster health --strict` failed while all nodes were running.",
     "listed-down": "A listing called a queue down that had a majority.",

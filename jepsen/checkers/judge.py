@@ -20,6 +20,7 @@ from jepsen.checkers.mirror import MirrorChecker
 from jepsen.checkers.mqtt import MqttChecker
 from jepsen.checkers.names import NameChecker
 from jepsen.checkers.outage import OutageChecker
+from jepsen.checkers.progress import ProgressChecker
 from jepsen.checkers.queues import QueueChecker
 from jepsen.checkers.records import Handler, Records
 from jepsen.checkers.redis import RedisChecker
@@ -40,6 +41,7 @@ BYSTANDERS = "bystanders"
 MIRROR, MIRROR_FORCED = "mirror", "mirror-forced"
 MQTT = "mqtt"
 OUTAGE = "outage"
+PINNED = "pinned"
 REDIS = "redis"
 REUSE = "reuse"
 DESTINATIONS = ("stomp", "openwire", "amqp10")
@@ -102,6 +104,8 @@ def _checkers(workload: str, records: Records, faults: FaultLog) -> list[Checker
         return [MqttChecker()]
     if workload == OUTAGE:
         return [OutageChecker()]
+    if workload == PINNED:
+        return [ProgressChecker(faults)]
     if workload == REDIS:
         return [RedisChecker()]
     if workload == REUSE:

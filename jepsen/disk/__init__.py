@@ -16,11 +16,18 @@ import os
 import shutil
 import subprocess
 import tempfile
+from enum import IntEnum
 from pathlib import Path
 
 _HERE = Path(__file__).parent
-_SOURCES = ("disk.c", "store.c", "store.h")
 _FLAGS = ("-std=c11", "-O2", "-pthread")
+
+
+class Requests(IntEnum):
+    """The requests that are slow or hang. The values are those of disk.c."""
+
+    FLUSHES = 1
+    WRITES = 2  # This includes flushes and changes of names.
 
 
 class DiskFailed(Exception):
@@ -45,7 +52,7 @@ class FaultyDisk:
     def __init__(self, mount: Path, *, contents: Path, builds: Path) -> None:
         self.mount = mount
         self._process = subprocess.Popen(
-            [_compiled(builds), mount, contents],
+            [_compiled(builds, "disk.c", "store.c"), mount, contents],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -66,9 +73,13 @@ class FaultyDisk:
         """None: as much as there was at the begin."""
         self._tell(f"room {-1 if free_bytes is None else free_bytes}")
 
-    def delay(self, ms: int) -> None:
-        """Every flush, and every read that the kernel's cache cannot answer, takes longer."""
-        self._tell(f"delay {ms}")
+    def delay(self, ms: int, requests: Requests = Requests.FLUSHES) -> None:
+        """The requests, and every read that the kernel's cache cannot answer, take longer."""
+        self._tell(f"delay {ms} {requests:d}")
+
+    def hang(self, requests: Requests | None) -> None:
+        """The requests wait until a call with None. Even SIGKILL ends no process that waits."""
+        self._tell(f"hang {requests or 0:d}")
 
     def take_counts(self) -> dict[str, int]:
         """Since the last call: failed_syncs, full_writes (refused for lack of room), delayed."""
@@ -97,15 +108,20 @@ class FaultyDisk:
         return answer
 
 
-def _compiled(folder: Path) -> Path:
+def flush_gate(builds: Path) -> Path:
+    """Returns the library that all users of a disk must preload, or none; see flush_gate.c."""
+    return _compiled(builds, "flush_gate.c", flags=("-shared", "-fPIC"))
+
+
+def _compiled(folder: Path, *names: str, flags: tuple[str, ...] = ()) -> Path:
     """The program, made once for each state of its sources."""
-    sources = b"".join((_HERE / name).read_bytes() for name in _SOURCES)
+    sources = b"".join((_HERE / name).read_bytes() for name in (*names, "store.h"))
     program = folder / f"disk-{hashlib.sha256(sources).hexdigest()[:16]}"
     if not program.exists():
         folder.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=folder) as temporary:
             made = Path(temporary) / "disk"
-            files = [_HERE / name for name in _SOURCES if name.endswith(".c")]
-            subprocess.run(["gcc", *_FLAGS, "-o", made, *files], check=True)
+            files = [_HERE / name for name in names]
+            subprocess.run(["gcc", *_FLAGS, *flags, "-o", made, *files], check=True)
             made.rename(program)
     return program

@@ -7,9 +7,11 @@
  *     lose SEED              the power goes, and comes back when the last user of the disk is gone
  *     fail-syncs N           the next N flushes fail
  *     room N                 N bytes are free; -1: as much as at the begin
- *     delay MS               each flush and each read takes so much longer
+ *     delay MS REQUESTS      each read and each of the REQUESTS takes so much longer
+ *     hang REQUESTS          they get no answer until the next `hang`
  *     counts                 how often the disk said no since the last `counts`
  *
+ * REQUESTS is 0 for none, 1 for flushes, and 2 for flushes and all that changes a file or a name.
  * The end of standard input is the end of the disk and of all that it holds. */
 #define _GNU_SOURCE
 #include "store.h"
@@ -29,11 +31,13 @@
 #include <sys/uio.h>
 #include <unistd.h>
 
-#define WORKERS 4
+#define WORKERS 32 /* each request that hangs keeps one */
 #define WRITE_BYTES_MAX (1 << 20)
 #define BUFFER_BYTES (WRITE_BYTES_MAX + (64 << 10))
 #define CACHED_S 3600 /* nobody but the kernel changes anything */
 #define BUSY_S 5
+
+enum requests { NONE, FLUSHES, WRITES };
 
 struct request {
     struct fuse_in_header *header;
@@ -46,8 +50,8 @@ static const char *mount_path;
 static int device;
 static pthread_t workers[WORKERS];
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
-static atomic_bool is_off;
-static atomic_long delay_ms, syncs_to_fail;
+static atomic_bool is_off, has_gate;
+static atomic_long delay_ms, slow_requests, hanging_requests, syncs_to_fail;
 static atomic_ulong failed_syncs, full_writes, delayed;
 
 /* ---- Answers ---- */
@@ -280,11 +284,39 @@ static void forget(const struct request *request) {
         store_forget(store_inode(all[i].nodeid), all[i].nlookup);
 }
 
-static void take_longer(uint32_t code) {
-    if (delay_ms == 0 || (code != FUSE_FSYNC && code != FUSE_FSYNCDIR && code != FUSE_READ))
-        return;
-    delayed++;
-    for (long waited_ms = 0; waited_ms < delay_ms && !is_off; waited_ms += 5)
+static bool is_among(uint32_t code, long requests) {
+    switch (code) {
+    case FUSE_IOCTL: return requests >= FLUSHES;
+    case FUSE_FSYNC: return requests >= FLUSHES && !has_gate;
+    case FUSE_FSYNCDIR: return requests >= FLUSHES;
+    case FUSE_WRITE:
+    case FUSE_FALLOCATE:
+    case FUSE_SETATTR:
+    case FUSE_MKNOD:
+    case FUSE_MKDIR:
+    case FUSE_UNLINK:
+    case FUSE_RMDIR:
+    case FUSE_LINK:
+    case FUSE_RENAME:
+    case FUSE_RENAME2: return requests >= WRITES;
+    default: return false;
+    }
+}
+
+static bool must_wait(uint32_t code, long waited_ms) {
+    bool is_slow = code == FUSE_READ || is_among(code, slow_requests);
+    return !is_off && (is_among(code, hanging_requests) || (is_slow && waited_ms < delay_ms));
+}
+
+static void take_longer(const struct request *request) {
+    uint32_t code = request->header->opcode;
+    if (code == FUSE_IOCTL) {
+        if (((const struct fuse_ioctl_in *)request->body)->cmd != FLUSH_GATE)
+            return;
+        has_gate = true;
+    }
+    delayed += must_wait(code, 0);
+    for (long waited_ms = 0; must_wait(code, waited_ms); waited_ms += 5)
         usleep(5000);
 }
 
@@ -301,7 +333,7 @@ static void *work(void *unused) {
         request.header = (void *)buffer;
         request.body = buffer + sizeof(struct fuse_in_header);
         uint32_t code = request.header->opcode;
-        take_longer(code);
+        take_longer(&request);
         pthread_mutex_lock(&lock);
         bool is_answered = code != FUSE_FORGET && code != FUSE_BATCH_FORGET && code != FUSE_INTERRUPT;
         int result = is_answered ? handle(&request) : 0;
@@ -347,7 +379,7 @@ static int detach(void) {
 }
 
 static int obey(const char *line) {
-    int64_t number = 0;
+    int64_t number = 0, requests = NONE;
     if (sscanf(line, "lose %" SCNd64, &number) == 1) {
         is_off = true;
         int error = detach();
@@ -370,8 +402,11 @@ static int obey(const char *line) {
     }
     if (sscanf(line, "fail-syncs %" SCNd64, &number) == 1) {
         syncs_to_fail = number;
-    } else if (sscanf(line, "delay %" SCNd64, &number) == 1) {
+    } else if (sscanf(line, "delay %" SCNd64 " %" SCNd64, &number, &requests) == 2) {
+        slow_requests = requests;
         delay_ms = number;
+    } else if (sscanf(line, "hang %" SCNd64, &requests) == 1) {
+        hanging_requests = requests;
     } else if (sscanf(line, "room %" SCNd64, &number) == 1) {
         pthread_mutex_lock(&lock);
         store_limit_room(number);

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+from contextlib import suppress
 
 from jepsen import disk
 from jepsen.disk import FaultyDisk
@@ -13,6 +14,8 @@ from jepsen.nemeses.nemesis import Nemesis
 # The exit codes for a full disk, a storage error at start-up and a failed write.
 DISK_EXITS = frozenset({13, 15, 16})
 _FLUSHES_MS = (5, 50, 300)
+_USED_WITHIN_S = 10.0
+_LOOK_S = 0.05
 
 
 class DiskNemesis(Nemesis):
@@ -39,6 +42,24 @@ class DiskNemesis(Nemesis):
         found = self.cluster.nodes[node_id].disk
         assert found is not None, "prepare() comes first"
         return found
+
+    def gate_flushes(self) -> None:
+        """Lets the nodes write while a flush waits. Call it in `prepare`."""
+        for node in self.cluster.nodes.values():
+            node.libraries.add(disk.flush_gate(FOLDER))
+
+    async def draw_leader(self) -> int:
+        """Returns the node that leads the most, or any if none does."""
+        return (await self._leaders() or await self.draw_nodes("one"))[0]
+
+    async def until_delayed(self, faulty: FaultyDisk) -> dict[str, str]:
+        """Waits until a request meets the fault. Otherwise returns an error for the history."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_USED_WITHIN_S):
+                while not faulty.take_counts()["delayed"]:  # noqa: ASYNC110
+                    await asyncio.sleep(_LOOK_S)
+                return {}
+        return {"error": f"the node did not use its disk for {_USED_WITHIN_S:g} s"}
 
     async def cut_power_in_flushes(self, node_ids: list[int]) -> dict[str, object]:
         """Our disks flush in no time, so power would hardly ever go while they do. They take as

@@ -9,6 +9,7 @@
 #include <time.h>
 
 #define PAGE_BYTES 4096
+#define FLUSH_GATE 0x7146 /* an ioctl without data; see flush_gate.c */
 #define SECTOR_BYTES 512 /* the least that is written whole or not at all */
 #define ROOT 1
 

@@ -25,6 +25,7 @@ from jepsen.workloads.log import LogWorkload
 from jepsen.workloads.mirror import ForcedMirrorWorkload, MirrorWorkload
 from jepsen.workloads.mqtt import MqttWorkload
 from jepsen.workloads.outage import OutageWorkload
+from jepsen.workloads.pinned import PinnedWorkload
 from jepsen.workloads.producer_restart import ProducerRestartWorkload
 from jepsen.workloads.redis import RedisWorkload
 from jepsen.workloads.registers import RegistersWorkload
@@ -51,6 +52,7 @@ WORKLOADS: dict[str, type[Workload]] = {
     "reuse": ReuseWorkload,
     "outage": OutageWorkload,
     "bystanders": BystandersWorkload,
+    "pinned": PinnedWorkload,
     "stomp": StompWorkload,
     "openwire": OpenWireWorkload,
     "amqp10": Amqp10Workload,

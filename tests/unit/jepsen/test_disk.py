@@ -3,13 +3,15 @@
 import mmap
 import os
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from random import Random
+from threading import Event
 
 import pytest
 
 from jepsen import disk
-from jepsen.disk import FaultyDisk
+from jepsen.disk import FaultyDisk, Requests
 from tests.tiers import tiered
 
 BUILDS = Path(__file__).parents[3] / ".venv" / "jepsen"
@@ -187,3 +189,29 @@ def test_a_full_disk_refuses_what_takes_room(tested: FaultyDisk) -> None:
         tested.limit_room(None)
         file.write(b"b" * 5000)
     assert tested.take_counts()["full_writes"] == 1
+
+
+@pytest.mark.parametrize("requests", list(Requests))
+def test_a_hanging_disk_answers_when_it_is_released(tested, requests):
+    path = tested.mount / "a"
+    path.write_bytes(b"old")
+    has_written = Event()
+
+    def write_and_flush():
+        with path.open("r+b") as file:
+            file.write(b"new")
+        has_written.set()
+        sync(path)
+
+    with ThreadPoolExecutor() as threads:
+        tested.hang(requests)
+        try:
+            work = threads.submit(write_and_flush)
+            while not tested.take_counts()["delayed"]:
+                assert not work.done()
+            assert has_written.is_set() == (requests is Requests.FLUSHES)
+            assert not work.done()
+        finally:
+            tested.hang(None)
+        work.result()
+    assert path.read_bytes() == b"new"
