@@ -8,6 +8,7 @@ import pytest
 from playwright.async_api import expect
 
 from node.cli.framework.given_names import acl_pattern, topic_candidates
+from node.store.metadata.topics.names import escape
 from tests.operations.console.driver import Console
 from tests.real_nodes import cluster_fixture
 
@@ -187,3 +188,23 @@ async def test_open_tabs_follow_changed_rights_and_another_user(console, client)
     await other.page.evaluate(f"({{headers, body}}) => {login}", request)
     await expect(console.page.locator("aside footer strong")).to_have_text("rose")
     await expect(console.row("Topics", "red")).to_be_visible()
+
+
+async def test_a_right_on_a_virtual_host_lets_its_user_create_queues_there(console, client):
+    await client.routing.declare_queue("jobs", namespace=escape("store/eu"))
+    await console.open("access/acls")
+    await sign_in(console, await new_user(client, "granter", "admin", cluster=True))
+    tenant = await new_user(client, "tenant", "describe", topic="unused")
+    await console.press("Grant access")
+    await console.dialog.get_by_label("Action").select_option(label="Admin")
+    await console.submit("Grant", {"Principal": "tenant", "Topics": "store/eu/*"})
+
+    await console.page.context.clear_cookies()
+    console.expect_error("status of 401")
+    await console.open("queues")
+    await console.page.reload()
+    await sign_in(console, tenant)
+    await console.press("Create queue")
+    await console.submit("Create", {"Name": "store/eu/mail"})
+    queues = await client.routing.list_queues(namespace=escape("store/eu"))
+    assert [it.name for it in queues] == ["jobs", "mail"]
