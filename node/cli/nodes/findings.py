@@ -7,6 +7,7 @@ from collections.abc import Iterable
 
 from node.api.admin.problems.cluster import cluster_problems
 from node.api.admin.problems.model import NOTICE, WARNING, problem
+from node.cli.framework.output import shown_name
 from quorumq import Client, QuorumqError
 from quorumq.errors import FeatureNotEnabled
 from quorumq.v1 import admin_pb2 as pb
@@ -52,7 +53,7 @@ async def _of_topics(client: Client) -> list[pb.Problem]:
 
 def lines(problems: Iterable[pb.Problem], severity: pb.ProblemSeverity) -> list[str]:
     return [
-        _printable(f"{one.summary}. {one.advice}" if one.advice else one.summary)
+        _printable(shown_name(one.summary) + (f". {one.advice}" if one.advice else ""))
         for one in problems
         if one.severity == severity
     ]

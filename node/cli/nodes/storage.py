@@ -1,4 +1,4 @@
-"""Implements the commands and health findings of `quorumq cluster` that concern storage.
+"""Implements the commands of `quorumq cluster` that concern storage.
 
 They cover encryption at rest, the remote store of tiered storage, and the directories in which
 nodes have set aside damaged data.
@@ -10,10 +10,12 @@ import sys
 
 import click
 
+from node.api.admin.problems.model import WARNING
+from node.api.admin.problems.storage import encryption_problems
 from node.cli.framework import failures
 from node.cli.framework.output import as_dict, shown_bytes, table
 from node.cli.framework.session import change, confirm, current_output, run, yes_option
-from node.log.tiering.status import KEEPS_ALL_RECORDS
+from node.cli.nodes import findings
 from quorumq.v1 import admin_pb2 as pb
 
 _DELETED_COLUMNS = (("deleted", "path"), ("size", "size_bytes"))
@@ -33,24 +35,6 @@ def uses_encryption(cluster: pb.GetClusterResponse) -> bool:
     return any(node.HasField("encryption") for node in cluster.nodes)
 
 
-def encryption_warnings(cluster: pb.GetClusterResponse) -> list[str]:
-    """Returns what the operator has to do about the encryption, one line each."""
-    if not uses_encryption(cluster):
-        return []
-    warnings = []
-    for node in cluster.nodes:
-        name = f"node {node.node_id}"
-        if encryption_state(node) == "off":
-            warnings.append(f"{name} does not encrypt its data, although other nodes do")
-        warnings += [f"encryption on {name}: {one}" for one in node.encryption.problems]
-        warnings += [
-            f"{name} keeps clear text in {path}. Delete it with"
-            f" `quorumq cluster delete-set-aside {node.node_id}`"
-            for path in node.encryption.clear_text_paths
-        ]
-    return warnings
-
-
 @click.command("encryption")
 def show_encryption() -> int:
     """Show each node's encryption and keys; exit with code 1 while clear text may remain."""
@@ -62,7 +46,7 @@ def show_encryption() -> int:
             for node in cluster.nodes
         ]
         table(rows, ("node", "encryption", "keys"))
-        for warning in encryption_warnings(cluster):
+        for warning in findings.lines(encryption_problems(cluster), WARNING):
             failures.warn(warning)
     else:
         items = [
@@ -88,57 +72,6 @@ def own_remote_store(yes: bool) -> None:
     changed = change(lambda client: client.admin.own_remote_store())
     row = {"ownership": "taken" if changed else "unchanged"}
     current_output().items([row], (("ownership", "ownership"),))
-
-
-def remote_store_problems(cluster: pb.GetClusterResponse) -> list[str]:
-    problems = _reported_store_problems(cluster) if _needs_store(cluster) else []
-    if reason := max((node.remote_ownership_problem for node in cluster.nodes), default=""):
-        problems.append(
-            f"the cluster does not own its remote store, because {reason}. It reads the store, but"
-            " offloads and deletes nothing. If no other copy of the cluster is needed any more, run"
-            " `quorumq cluster own-remote-store`"
-        )
-    names = sorted({name for node in cluster.nodes for name in node.damaged_remote_objects})
-    if names:
-        problems.append(
-            "objects in the remote store are missing or damaged, and their records cannot be read:"
-            f" {', '.join(names)}. Put them back, or purge the records. The nodes' logs name"
-            " their topics and partitions"
-        )
-    return problems
-
-
-def remote_store_warnings(cluster: pb.GetClusterResponse) -> list[str]:
-    return [] if _needs_store(cluster) else _reported_store_problems(cluster)
-
-
-def _needs_store(cluster: pb.GetClusterResponse) -> bool:
-    return any(
-        node.has_remote_store or node.remote_store_problem not in ("", KEEPS_ALL_RECORDS)
-        for node in cluster.nodes
-    )
-
-
-def _reported_store_problems(cluster: pb.GetClusterResponse) -> list[str]:
-    nodes = (node for node in cluster.nodes if node.remote_store_problem)
-    return [f"node {node.node_id}: {node.remote_store_problem}" for node in nodes]
-
-
-def describe_set_aside(
-    cluster: pb.GetClusterResponse, node: pb.NodeInfo, aside: pb.SetAsideDirectory
-) -> str:
-    """Returns one line for `cluster health`."""
-    findings = "; ".join(aside.findings)
-    heading = "Salvaged with these findings" if aside.is_salvaged else "Findings"
-    salvage = f" {heading}: {findings}." if aside.findings else ""
-    reason = "" if aside.reason in aside.findings else f" ({aside.reason})"
-    advice = f"Delete it with `quorumq cluster delete-set-aside {node.node_id}`"
-    if cluster.counts.leaderless_partitions or not cluster.HasField("controller"):
-        advice = "Keep it until every partition has a leader"
-    return (
-        f"node {node.node_id} keeps {shown_bytes(aside.size_bytes)} of damaged data in"
-        f" {aside.path}{reason}.{salvage} {advice}"
-    )
 
 
 @click.command("delete-set-aside")

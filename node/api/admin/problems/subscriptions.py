@@ -23,13 +23,13 @@ def topic_problems(topic: pb.TopicStatistics) -> Iterator[pb.Problem]:
     blocking = topic.blocking_transaction
     if blocking.age_ms > _TRANSACTION_MS_MAX:
         age = shown_duration(blocking.age_ms)
-        summary = f"a transaction has held back {readable(topic.name)} for {age}"
+        summary = f"a transaction has held back {_name(topic.name)} for {age}"
         advice = "Consumers get nothing behind its first record. Abort it if its producer is gone"
         stall = problem("transaction_stalls", NOTICE, summary, advice, value=blocking.age_ms / 1000)
         stall.transaction_id = blocking.transaction_id
         yield stall
     if topic.is_dead_letter_topic and (count := topic.dead_letter_records):
-        summary = f"{counted(count, 'dead letter')} in {readable(topic.name)}"
+        summary = f"{counted(count, 'dead letter')} in {_name(topic.name)}"
         advice = "Read why these records failed, fix the cause and redrive them"
         yield problem("dead_letters", NOTICE, summary, advice, value=count)
 
@@ -99,7 +99,7 @@ def _remedy(one: pb.SubscriptionStatistics) -> str:
 def _dead_letter_problems(one: pb.SubscriptionStatistics) -> Iterator[pb.Problem]:
     count = one.dead_lettering_records
     if one.lacks_dead_letter_target:
-        target = f"topic {readable(one.dead_letter_topic)}" if one.dead_letter_topic else "exchange"
+        target = f"topic {_name(one.dead_letter_topic)}" if one.dead_letter_topic else "exchange"
         summary = f"the dead-letter {target} of {_label(one)} does not exist"
         advice = _commands(one) if one.dead_letter_wait_reason else ""
         yield problem("no_dead_letter_target", WARNING, summary, advice, value=count)
@@ -120,4 +120,9 @@ def _commands(one: pb.SubscriptionStatistics) -> str:
 
 
 def _label(one: pb.SubscriptionStatistics) -> str:
-    return owners_label(readable(one.topic), readable(one.name), one.known_as)
+    return owners_label(_name(one.topic), _name(one.name), one.known_as)
+
+
+def _name(stored: str) -> str:
+    """A hashed name stays as it is, because the console and the command line can look it up."""
+    return stored if stored.endswith(".sha") else readable(stored)

@@ -52,7 +52,9 @@ export function problemList(problems, sample, here) {
 /** The console names a topic without the default namespace.
  * @param {Api.Problem} problem */
 function title({ summary, topic }) {
-  const text = summary.replace(readable(topic), () => shortName(topic)).replaceAll("`", "");
+  const text = readable(summary)
+    .replace(readable(topic), () => shortName(topic))
+    .replaceAll("`", "");
   return text[0].toUpperCase() + text.slice(1);
 }
 
