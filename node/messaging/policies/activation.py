@@ -45,5 +45,6 @@ def _add_queue(estimate: Estimate, topic: Topic, queue: QueueVersion) -> None:
     estimate.findings.describe_queue_values(namespace_of(topic.name), {}, values)
     request = stricter.queue_request({}, values)
     request.counts_deadlines = True
+    request.drops_dead_letters = queue.settings.keeps_dead_letters  # They begin to move now.
     stricter.set_ttl(request, None, queue.settings.rules, estimate.change.now_ms)
     estimate.questions.ask(topic, queue.row, request)

@@ -82,12 +82,16 @@ async def queue_losses(
     if request.lists_letters and losses.dead_lettered_messages:
         await _completes(_list_letters(scan, request))
         losses.letters.extend(scan.letters.values())
+    # An expiry deletes the kept dead letters. It waits for those in transit, so they count only
+    # where they are included above.
+    letters = queue.kept_letters.records
+    if request.drops_dead_letters:
+        letters = queue.dead_letter_records
+    messages = pending + letters
     if request.limits.HasField("idle_expiry_ms") and not is_used:
-        # The expiry waits for dead letters, so they count only where they are included above.
-        rerouted = queue.dead_letter_records if request.drops_dead_letters else 0
-        _add_expiry(losses, pending + rerouted)
-    elif request.counts_deadlines and pending and _is_expired_session(store, queue):
-        _add_expiry(losses, pending, DEADLINE)
+        _add_expiry(losses, messages)
+    elif request.counts_deadlines and messages and _is_expired_session(store, queue):
+        _add_expiry(losses, messages, DEADLINE)
     losses.message_bytes = round(_mean_size(store, queue))
     losses.deleted_bytes = losses.deleted_messages * losses.message_bytes
     return losses

@@ -69,7 +69,7 @@ class RouteChanges:
         """Returns whether the change can decide the fate of a queue's waiting dead letters."""
         route = dead_letter_route(old)
         if route != dead_letter_route(new):
-            return old.keeps_dead_letters
+            return True  # Even a queue without a target has letters, which its first one receives.
         if old.drops_dead_letters or not (old.rules and old.rules.dead_letter_exchange is not None):
             return False
         if new.drops_dead_letters:

@@ -47,6 +47,32 @@ async def test_a_forced_promotion_under_the_standbys_own_policy_needs_a_confirma
 
 
 @pytest.mark.longer
+@pytest.mark.parametrize(
+    ("policy", "deleted"),
+    [
+        ({"dead_letter_exchange": "", "dead_letter_routing_key": "failed"}, 3),
+        ({"idle_expiry_ms": 10_000}, 5),
+    ],
+)
+@two_sites(nodes=1)
+async def test_a_promotion_counts_the_kept_dead_letters(source, standby, *, policy, deleted):
+    mirrors = standby.client.mirrors
+    await standby.client.policies.set_policy("own", "^jobs$", **policy)
+    await source.client.routing.declare_queue("failed", length_max=2)
+    await source.client.routing.declare_queue("jobs")
+    await send(source, "jobs", range(5))
+    async with source.client.consumer("jobs", "queue") as consumer:
+        for _ in range(5):
+            (await anext(consumer)).dead_letter()
+    await asyncio.sleep(10)
+    await standby.mirror()
+    await standby.caught_up()
+    assert (await mirrors.estimate_promotion(NAME)).deleted_messages == deleted
+    with pytest.raises(QuorumqError, match=f"promotion would delete {deleted} messages"):
+        await mirrors.promote_mirror(NAME, force=True)
+
+
+@pytest.mark.longer
 @two_sites(nodes=1)
 async def test_what_the_source_would_have_deleted_is_estimated_but_stops_no_failover(
     source, standby
