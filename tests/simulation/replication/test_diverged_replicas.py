@@ -1,11 +1,13 @@
 """All nodes are restored from snapshots. Node 3 has the newest, and starts after the others."""
 
 import asyncio
+from random import Random
 
 import pytest
 
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.raft.messages import AppendEntries, Heartbeat, InstallSnapshot
+from quorumq import connect
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.disk_copies import restore, snapshot_of
 from tests.simulation.harness import simulated
@@ -19,7 +21,9 @@ BEYOND_THE_LOG = 250  # The leader then sends a checkpoint.
 
 
 async def send(cluster, value, count):
-    async with await ClusterBackend(cluster).connect() as client:
+    """Always uses node 1. Another would take producer ids, and the catalog would diverge too."""
+    server, rng = cluster.nodes[1].client_endpoint, Random(cluster.random.random())
+    async with await connect([server], channels=cluster.clients.channel, rng=rng) as client:
         for _ in range(count):
             await client.send("t", value)
 
