@@ -31,7 +31,14 @@ from typing import NoReturn, TypeVar
 
 from google.protobuf.empty_pb2 import Empty
 
-from cluster.api import Cluster, ControllerUnavailable, PeerError, PeerMethod, peer_method
+from cluster.api import (
+    DISK_HANGS,
+    Cluster,
+    ControllerUnavailable,
+    PeerError,
+    PeerMethod,
+    peer_method,
+)
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.tasks import TaskGroup
 from node.base.background.rounds import SharedRounds
@@ -172,6 +179,8 @@ class TopologyBarrier:
             await asyncio.sleep(RENEW_EVERY_S)
 
     async def _take_lease(self) -> None:
+        if self._cluster.disk.hangs:  # Changes would wait for a node that cannot apply them.
+            raise PeerError("RETRY", DISK_HANGS)
         asked_at = self._now()
         request = RoutingLeaseRequest(
             node_id=self._cluster.node_id, started_at_ms=self._started_at_ms

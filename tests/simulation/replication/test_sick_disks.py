@@ -9,6 +9,7 @@ import quorumq
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.tasks import TaskGroup
 from node.cli.nodes.cluster import problems_of, warnings_of
+from node.messaging.routing.barrier import LEASE_S
 from tests.simulation.harness import simulated
 from tests.tiers import tiered
 
@@ -234,6 +235,28 @@ async def test_an_idle_cluster_stops_measuring_its_disks(scene):
     syncs = [one.syncs for one in scene.engines(1, 2, 3)]
     await scene.stays_calm(5)
     assert [one.syncs for one in scene.engines(1, 2, 3)] == syncs
+
+
+@pytest.mark.parametrize("controller_leader", [1, 3])
+@with_topic
+async def test_a_node_whose_disk_hangs_stops_renewing_its_routing_lease(
+    scene, *, controller_leader
+):
+    nodes = scene.cluster.nodes
+    (leader,) = (node_id for node_id in nodes if CONTROLLER_GROUP_ID in scene.led_by(node_id))
+    if leader != controller_leader:
+        await nodes[leader].broker.cluster.transfer_leadership(
+            CONTROLLER_GROUP_ID, from_node=leader, to_node=controller_leader
+        )
+    await nodes[3].services._barrier.join()
+    await scene.client.routing.declare_queue("orders")
+    async with scene.traffic():
+        await asyncio.sleep(LEASE_S + 1)
+        nodes[3].engine.hang()
+        async with asyncio.timeout(LEASE_S + 1.5):
+            await asyncio.sleep(2.4)  # A change of the catalog would also end the renewals.
+            await scene.client.routing.bind("amq.direct", queue="orders", routing_key="first")
+    nodes[3].engine.recover()
 
 
 # Without a majority of faster disks, a node does not withdraw, and goes on answering.
