@@ -68,19 +68,22 @@ class Divergences:
         self._opponents = WeakKeyDictionary[Group, dict[int, Conflict]]()  # by replica id
         self._pending: dict[Group, Conflict] = {}
         self._has_pending = asyncio.Event()
-        self._is_needed = False  # Until the first conflict, messages need no lookup.
+        # Until the first conflict, the other types of messages need no call of `rejects`.
+        self.checked: tuple[type[Message], ...] = (AppendEntries, InstallSnapshot)
         calls.serve(_TERM, self._serve_term)
 
     def rejects(self, group: Group, message: Message) -> bool:
         """Returns whether the replica must ignore the message."""
-        if self._is_needed and (known := self._opponents.get(group, {}).get(message.sender)):
+        has_opponents = self.checked is _IGNORED
+        if has_opponents and (known := self._opponents.get(group, {}).get(message.sender)):
             if type(message) is Heartbeat:  # It still leads.
                 self._add_pending(known)
             return isinstance(message, _IGNORED)
         if message.term < group.core.term:
             return False  # A deposed leader may well have other entries.
         if type(message) is AppendEntries:
-            index = _conflict_in_append(group, message)
+            is_new = message.prev_log_index > group.core.log.commit_index
+            index = 0 if is_new else _conflict_in_append(group, message)
         elif type(message) is InstallSnapshot:
             differs = _contradicts(group, message.snapshot_index, message.snapshot_term)
             index = min(message.snapshot_index, group.commit_index) if differs else 0
@@ -134,7 +137,7 @@ class Divergences:
             "group %d: the leader on node %d lacks entry %d as it was committed here; ignoring it"
         )
         logger.error(text, group.group_id, conflict.node_id, index)
-        self._is_needed = True
+        self.checked = _IGNORED
         self._opponents.setdefault(group, {})[replica_id] = conflict
         self._add_pending(conflict)
 
@@ -153,11 +156,10 @@ class Divergences:
 
 
 def _conflict_in_append(group: Group, message: AppendEntries) -> int:
-    """Returns the index of a committed entry that the message contradicts, or 0."""
+    """Returns the index of a committed entry that the message contradicts, or 0. The message
+    must begin within the committed log or at its end."""
     commit_index = group.core.log.commit_index
     previous = message.prev_log_index
-    if previous > commit_index:
-        return 0
     if previous and _contradicts(group, previous, message.prev_log_term):
         return previous
     for entry in message.entries[: commit_index - previous]:

@@ -654,7 +654,8 @@ class Host:
                 )
                 continue
             try:
-                if self.divergences.rejects(group, message):
+                divergences = self.divergences
+                if type(message) in divergences.checked and divergences.rejects(group, message):
                     continue
                 if type(message) is Heartbeat and message.leader_commit > group.last_index:
                     raise LostDurableData(  # for example, an older copy of the data directory
