@@ -66,7 +66,7 @@ async def test_topics_and_subscriptions_are_created_edited_and_deleted(console, 
         "Create", {"Name": "shop/cart", "Retention time": "3600"}, refusal="a duration with a unit"
     )
     await console.submit(
-        "Create", {"Retention time": "7 d", "Partitions": "5000"}, refusal="partitions"
+        "Create", {"Retention time": "7 d", "Partitions": "5000"}, refusal="1 to 1,000"
     )
     await console.submit("Create", {"Partitions": "2"})
     await console.shows("2 partitions · 3 replicas · Dedicated · Retention 7 d")

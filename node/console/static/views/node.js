@@ -1,10 +1,4 @@
-import {
-  drainNode,
-  ownRemoteStore,
-  removeNode,
-  resumeNode,
-  withProgress,
-} from "../actions/nodes.js";
+import { drainNode, ownRemoteStore, removeNode, resumeNode } from "../actions/nodes.js";
 import { clusterCharts } from "../components/cluster-charts.js";
 import { overTime } from "../components/history.js";
 import { percent, usageOf } from "../components/node-usage.js";
@@ -136,7 +130,8 @@ function operationNotice(operation) {
   const progress = operation.progress.replaceAll("`", "");
   const waits = progress.startsWith("waits");
   const text = waits ? `${name} ${progress}.` : `${name} is running: ${progress || "starting"}.`;
-  return notice(waits ? "warning" : "info", withProgress(text, { operation }));
+  const target = href(["operations"], { q: operation.operation_id });
+  return notice(waits ? "warning" : "info", html`${text} ${link(target, "View operation")}`);
 }
 
 /** @param {Api.WorkerInfo[]} workers */
