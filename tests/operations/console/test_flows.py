@@ -72,7 +72,7 @@ async def test_topics_and_subscriptions_are_created_edited_and_deleted(console, 
     await console.shows("2 partitions · 3 replicas · Dedicated · Retention 7 d")
     await console.press("Edit")
     await console.submit("Save", {"Retention time": "", "Retention size": "1.5 GiB"})
-    await console.shows("Retention 1.5 GiB")
+    await console.shows("Retention 1536 MiB")
     config = (await client.admin.describe_topic("shop/cart")).topic.config
     assert (config.retention_ms, config.retention_bytes) == (0, 3 << 29)
 
