@@ -93,6 +93,18 @@ export const TOPIC_FIELDS = [
     applies: (inputs) => inputs.compaction === true,
   },
   {
+    name: "key_hash",
+    label: "Key hash",
+    options: {
+      KEY_HASH_UNSPECIFIED: "Not set",
+      KEY_HASH_QUORUMQ: "quorumq",
+      KEY_HASH_MURMUR2: "murmur2, as Kafka's Java client",
+      KEY_HASH_CRC32: "crc32, as librdkafka",
+    },
+    help: "It chooses the partition of a key. Kafka clients ignore it, so choose theirs.",
+    advanced: true,
+  },
+  {
     name: "record_bytes_max",
     label: "Largest record",
     type: "size",
@@ -189,7 +201,7 @@ export function addPartitions({ name, topic_id, config: { partitions = 1 } }) {
   openForm({
     title: `Add partitions to ${shortName(name)}`,
     explanation:
-      "Partitions cannot be removed again. The quorumq libraries keep the order of each key; Kafka clients hash keys themselves and do not.",
+      "Partitions cannot be removed again. With quorumq's key hash, its libraries keep the order of each key; Kafka clients hash keys themselves and do not.",
     fields: [
       {
         name: "partitions",

@@ -30,7 +30,7 @@ export function settingsTable(fields, config) {
  * @param {any} value */
 function shown({ type, options, placeholder = "None", zero = "0" }, value) {
   if (type === "switch") return value ? "Yes" : "No";
-  if (options) return options[value] ?? value;
+  if (options) return options[value] ?? value ?? Object.values(options)[0];
   if (type === "integer") return value === 0 ? zero : count(value);
   // A placeholder is either a default value or the meaning of having none.
   if (!value) return /^\d/.test(placeholder) ? "0" : placeholder;
