@@ -27,21 +27,22 @@ TURN_S = 2.0
 
 @dataclass(frozen=True)
 class Poll:
-    """Describes an administrative call that the console repeats."""
+    """Describes a request that the console repeats. One without a body is a GET."""
 
-    rpc: str
-    body: Mapping[str, int]
+    path: str
+    body: Mapping[str, int] | None
     every_s: int
-    service: str = "admin"
 
 
 OVERVIEW_POLLS = (
-    Poll("GetStatistics", {"max_items": 50}, 2),
-    Poll("GetCluster", {}, 5),
-    Poll("ListMirrors", {}, 5, "mirrors"),
-    Poll("ListOperations", {"page_size": 20}, 15),
-    Poll("ListEvents", {"all_namespaces": True, "only_losses": True, "page_size": 5}, 15),
-    Poll("GetStatisticsHistory", {"range_ms": 3_600_000, "end_ms": 0}, 60),
+    Poll("admin/GetStatistics", {"max_items": 50}, 2),
+    Poll("admin/GetCluster", {}, 5),
+    Poll("mirrors/ListMirrors", {}, 5),
+    Poll("session", None, 5),
+    Poll("security/WhoAmI", {}, 5),
+    Poll("admin/ListOperations", {"page_size": 20}, 15),
+    Poll("admin/ListEvents", {"all_namespaces": True, "only_losses": True, "page_size": 5}, 15),
+    Poll("admin/GetStatisticsHistory", {"range_ms": 3_600_000, "end_ms": 0}, 60),
 )
 
 
@@ -69,8 +70,9 @@ class ReplayedConsole:
     async def _call(self, poll: Poll, delay_s: float) -> None:
         await asyncio.sleep(delay_s)
         began = perf_counter()
-        path = f"/api/v1/{poll.service}/{poll.rpc}"
-        async with self._session.post(path, json=poll.body) as response:
+        method = "GET" if poll.body is None else "POST"
+        path = f"/api/v1/{poll.path}"
+        async with self._session.request(method, path, json=poll.body) as response:
             await response.read()
         self.latencies.add(perf_counter() - began)
         self.requests += 1

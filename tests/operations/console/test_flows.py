@@ -300,11 +300,13 @@ async def test_the_overview_polls_as_the_benchmark_does_and_not_while_hidden(con
     await run_for(page, seconds=32)
     console.requests.clear()
     await run_for(page, seconds=30)
-    seen = [(it.url.rpartition("/")[2], it.post_data_json) for it in console.requests]
-    expected = [(it.rpc, it.body) for it in OVERVIEW_POLLS for _ in range(30 // it.every_s)]
+    seen = [(it.url.partition("/api/v1/")[2], it.post_data_json) for it in console.requests]
+    expected = [(it.path, it.body) for it in OVERVIEW_POLLS for _ in range(30 // it.every_s)]
     # A poll with a longer interval falls into this period at most once.
     expected += [
-        (it.rpc, it.body) for it in OVERVIEW_POLLS if it.every_s > 30 and (it.rpc, it.body) in seen
+        (it.path, it.body)
+        for it in OVERVIEW_POLLS
+        if it.every_s > 30 and (it.path, it.body) in seen
     ]
     assert sorted(seen, key=str) == sorted(expected, key=str)
 
