@@ -31,16 +31,10 @@ from typing import NoReturn, TypeVar
 
 from google.protobuf.empty_pb2 import Empty
 
-from cluster.api import (
-    DISK_HANGS,
-    Cluster,
-    ControllerUnavailable,
-    PeerError,
-    PeerMethod,
-    peer_method,
-)
+from cluster.api import Cluster, ControllerUnavailable, PeerError, PeerMethod, peer_method
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.tasks import TaskGroup
+from cluster.withdrawal import DISK_HANGS
 from node.base.background.rounds import SharedRounds
 from node.base.background.timing import QUICK_RETRY_S, poll_until, retry, wait_at_most
 from node.base.rpc.call import Deadline
