@@ -38,6 +38,9 @@ async def test_commands_find_a_queue_in_a_virtual_host(cluster):
     for line in ("queue delete store/eu/jobs --yes", "acl grant group:eu admin --topic store/eu/*"):
         assert "several namespaces" in (await run(line)).err
     await run("queue delete eu/jobs --namespace store --yes")
+    await run("queue create store/eu/jobs --namespace default")
+    assert "several namespaces" in (await run("queue delete store/eu/jobs --yes")).err
+    await run("queue delete store/eu/jobs --namespace default --yes")
     assert (await run("queue delete store/eu/jobs --yes -o json")).json == {"deleted_messages": 0}
     events = (await run("events --contains store/eu/jobs --operation DeleteQueue -o json")).json
-    assert {one["namespace"] for one in events} == {"store", "store.2Feu.esc"}
+    assert {one["namespace"] for one in events} == {"default", "store", "store.2Feu.esc"}

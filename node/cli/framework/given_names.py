@@ -309,8 +309,12 @@ def _queue_arguments(
     return None
 
 
-def resolve_queue(typed: str, namespace: str) -> tuple[str, str]:
-    """Returns the namespace and the name of a queue that may be given as NAMESPACE/NAME."""
+def resolve_queue(typed: str, namespace: str, *, is_removal: bool = False) -> tuple[str, str]:
+    """Returns the namespace and the name of a queue that may be given as NAMESPACE/NAME.
+
+    Of several queues that fit, one in the default namespace is preferred, except for a removal:
+    repeating that command would delete the next one.
+    """
 
     async def find(client: Client) -> list[tuple[str, str]]:
         found = []
@@ -330,7 +334,7 @@ def resolve_queue(typed: str, namespace: str) -> tuple[str, str]:
     queues = _look_up(find) if is_ambiguous else None
     if not queues:
         return namespace, typed
-    if len(queues) > 1 and queues[0] != ("default", typed):
+    if len(queues) > 1 and (is_removal or queues[0] != ("default", typed)):
         raise click.UsageError(f"{typed} fits queues in several namespaces; pass --namespace")
     return queues[0]
 

@@ -315,9 +315,9 @@ def describe(name: str, namespace: str) -> None:
 def purge(name: str, yes: bool, dead_letters: bool, **given: Any) -> None:
     """Discard the ready and the delayed messages of a queue. Leased ones stay.
 
-    Without --namespace, NAME may be NAMESPACE/NAME unless the default namespace has such a queue.
+    Without --namespace, NAME may be NAMESPACE/NAME if only one queue fits it.
     """
-    given["namespace"], name = resolve_queue(name, given["namespace"])
+    given["namespace"], name = resolve_queue(name, given["namespace"], is_removal=True)
     if dead_letters:
         purged = _discard_dead_letters(name, given["namespace"], yes=yes)
         current_output().one({"purged_messages": purged})
@@ -357,9 +357,9 @@ def _discard_dead_letters(name: str, namespace: str, *, yes: bool) -> int:
 def delete(name: str, yes: bool, **given: Any) -> None:
     """Delete a queue with its messages and bindings.
 
-    Without --namespace, NAME may be NAMESPACE/NAME unless the default namespace has such a queue.
+    Without --namespace, NAME may be NAMESPACE/NAME if only one queue fits it.
     """
-    given["namespace"], name = resolve_queue(name, given["namespace"])
+    given["namespace"], name = resolve_queue(name, given["namespace"], is_removal=True)
     request = pb.DeleteQueueRequest(name=name, **given)
     warn_of_deletion(yes, PlannedCall(delete_queue=request))
     question = f"Delete queue {qualified_name(request.namespace, name)} and all its messages?"
