@@ -7,6 +7,7 @@ and keeps accepting whatever protobuf accepts, such as NumPy integers.
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import math
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
@@ -66,6 +67,14 @@ def seconds(name: str, duration: Duration) -> float:
         return duration / 1000
     except TypeError:
         raise wrong_type(name, _DURATION, duration) from None
+
+
+def deadline_after(name: str, duration: Duration) -> float:
+    """Returns the event loop's time at which the time limit `name` ends."""
+    duration_s = seconds(name, duration)
+    if not duration_s > 0:
+        raise ValueError(f"{name} must be positive, not {duration}")
+    return asyncio.get_running_loop().time() + duration_s
 
 
 @overload

@@ -48,6 +48,7 @@ class Batch:
     """Records of one partition, in order, stored as one or not at all."""
 
     __slots__ = (
+        "abandoned",
         "append_time_ms",
         "attempt",
         "base_offset",
@@ -102,6 +103,7 @@ class Batch:
         self.places: list[tuple[Batch, int]] = []  # then the piece and index of each record
         self.pinned: set[int] = set()  # indexes of records whose partition overrides their hash
         self.gave_up = False  # its records were told DeliveryTimeout, but it must still be stored
+        self.abandoned = 0  # records whose senders have timed out
         self.base_offset = -1
         self.append_time_ms = 0
         self.duplicate = False
@@ -458,6 +460,23 @@ class PartitionQueue:
             self.due = False
         for batch in done:
             batch.failed(DeliveryTimeout(message, outcome_known=not batch.in_doubt))
+
+    def abandon_record(self, batch: Batch, message: str) -> None:
+        """Notes that a sender has timed out. With its last sender, the batch expires early."""
+        batch.abandoned += 1
+        if batch.abandoned < batch.count:
+            return
+        if batch in self.outstanding:
+            self.take_back()
+        if batch is self.open:
+            self.open = None
+            self.due = False
+        elif batch in self.sealed:
+            self.sealed.remove(batch)
+        else:
+            batch.give_up(DeliveryTimeout(message))
+            return
+        batch.failed(DeliveryTimeout(message, outcome_known=not batch.in_doubt))
 
     def abort(self, error: QuorumqError) -> None:
         """Give everything up, because of `error`."""

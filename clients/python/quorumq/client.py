@@ -13,6 +13,7 @@ from quorumq.admin import Admin
 from quorumq.arguments import (
     Duration,
     check_not_text,
+    deadline_after,
     milliseconds,
     names_arguments,
     seconds,
@@ -306,28 +307,49 @@ class Client:
         timestamp_ms: int | None = None,
         dedup_id: str | None = None,
         options: RecordOptions | None = None,
+        timeout_ms: Duration | None = None,
     ) -> RecordMetadata:
         """Sends one record to a topic, waits until it is stored, and returns its position.
 
         This suits occasional records; use `producer` for throughput. The client keeps an idempotent
         producer for each topic until it is closed, so concurrent calls share batches.
 
-        The arguments are those of `Producer.put`. Raises TopicNotFound if the topic does not exist,
-        and the errors of `Producer.send_and_wait`.
+        If the topic has been deleted and created again, the record goes to the new topic.
+
+        `timeout_ms` limits the whole call. It cannot extend the limits of a default producer, which
+        are 30 seconds to open and 120 to deliver. The other arguments are those of `Producer.put`.
+
+        Raises:
+            TopicNotFound: The topic does not exist.
+            DeliveryTimeout: The time is up. Unless the error's `outcome_known` is true, the record
+                may have been stored, or may still be.
+            QuorumqError: The other errors of `Producer.send_and_wait`.
         """
-        producer = self._senders.get(topic)
-        if producer is None or producer.closed:
-            producer = self._senders[topic] = self.producer(topic, linger_ms=0)
-        await producer.start()
-        return await producer.send_and_wait(
-            value,
-            key=key,
-            headers=headers,
-            partition=partition,
-            timestamp_ms=timestamp_ms,
-            dedup_id=dedup_id,
-            options=options,
-        )
+        deadline = None if timeout_ms is None else deadline_after("timeout_ms", timeout_ms)
+        fields: dict[str, Any] = {
+            "key": key,
+            "headers": headers,
+            "partition": partition,
+            "timestamp_ms": timestamp_ms,
+            "dedup_id": dedup_id,
+            "options": options,
+        }
+        first_error: QuorumqError | None = None
+        while True:
+            producer = self._senders.get(topic)
+            if producer is None or producer.closed:
+                producer = self._senders[topic] = self.producer(topic, linger_ms=0)
+            try:
+                if deadline is not None:
+                    return await producer._send_until(deadline, value, **fields)
+                await producer.start()
+                return await producer.send_and_wait(value, **fields)
+            except QuorumqError as error:
+                if first_error is not None and not first_error.outcome_known:
+                    raise first_error from error  # The former topic may have stored the record.
+                if first_error is not None or not producer._end_if_topic_is_gone():
+                    raise
+                first_error = error
 
     async def request(
         self,

@@ -197,11 +197,13 @@ class TopicRoute:
         self.slot_map: list[int] = []
         self.leaders: list[errors_pb2.Leader | None] = [None] * topic.partition_count
         self.listeners: list[Callable[[int], None]] = []
+        self.is_replaced = False  # The name now belongs to another topic.
         self.update(topic)
 
     def update(self, topic: admin_pb2.TopicMetadata) -> None:
         """Raises TopicReplaced when it is another topic of the same name."""
         if topic.topic_id != self.topic_id:
+            self.is_replaced = True
             raise TopicReplaced(
                 f"topic {self.name} is {topic.topic_id} now, it was {self.topic_id}"
             )

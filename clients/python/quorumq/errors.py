@@ -160,7 +160,7 @@ class RequestTimeout(OutcomeUnknown):
 
 
 class DeliveryTimeout(RequestTimeout):
-    """A record was not acknowledged within `delivery_timeout_ms`.
+    """A record was not acknowledged within `delivery_timeout_ms`, or the `timeout_ms` of `send`.
 
     If `outcome_known` is true, the record will never be stored. Otherwise it may have been stored,
     or may still be.

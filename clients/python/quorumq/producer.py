@@ -12,7 +12,7 @@ import logging
 from collections.abc import Mapping
 from contextlib import suppress
 from types import TracebackType
-from typing import Self
+from typing import Any, Self
 from zlib import crc32
 
 from quorumq.accumulator import Accumulator
@@ -25,7 +25,16 @@ from quorumq.batching import RECORDS_MAX, Batch, RecordFuture
 from quorumq.checking import as_bytes, check_record_types, checked_record
 from quorumq.connection import Connection, TopicRoute
 from quorumq.delivery import Delivery
-from quorumq.errors import ACCESS_ERRORS, BufferFull, Closed, ProducerFailed, QuorumqError
+from quorumq.errors import (
+    ACCESS_ERRORS,
+    BufferFull,
+    Closed,
+    DeliveryTimeout,
+    ProducerFailed,
+    QuorumqError,
+    TopicNotFound,
+    TopicReplaced,
+)
 from quorumq.opening import OpenedPartition, OpenedProducer, Renewal, open_identity
 from quorumq.records import (
     Headers,
@@ -132,6 +141,7 @@ class Producer:
         self._compress = compression == "zstd"
         self._delivery_timeout_s = seconds("delivery_timeout_ms", delivery_timeout_ms)
         self._open_timeout_s = seconds("open_timeout_ms", open_timeout_ms)
+        self._route: TopicRoute | None = None
         self._accumulator: Accumulator | None = None
         self._delivery: Delivery | None = None
         self._refusal: QuorumqError | None = None  # why nothing is taken any more
@@ -162,7 +172,7 @@ class Producer:
 
     async def _open(self) -> None:
         connection, timeout_s = self._connection, self._open_timeout_s
-        route = await connection.topic(self.topic, timeout_s=timeout_s)
+        route = self._route = await connection.topic(self.topic, timeout_s=timeout_s)
         opened = OpenedProducer(None, {})
         if self._idempotent:
             opened = await open_identity(connection, route, name=self.name, timeout_s=timeout_s)
@@ -440,6 +450,43 @@ class Producer:
             dedup_id=dedup_id,
             options=options,
         )
+
+    async def _send_until(
+        self, deadline: float, value: bytes | None, **fields: Any
+    ) -> RecordMetadata:
+        """Does `start` and `send_and_wait`, but raises DeliveryTimeout at the loop's `deadline`."""
+        message = f"the record for {self.topic} was not acknowledged within timeout_ms"
+        future: RecordFuture | None = None
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(deadline):
+                await self.start()
+                assert self._accumulator is not None
+                if type(fields["partition"]) is int:
+                    await self._accumulator.look_for(fields["partition"])
+                while self._accumulator.room <= 0:
+                    await self.ready()
+                future = self.send(value, **fields)
+                await future
+        if future is None:
+            raise DeliveryTimeout(message, outcome_known=True)
+        batch = future.batch
+        if batch.queue.trouble:
+            message += f"; the last attempt failed: {batch.queue.trouble}"
+        if not batch.resolved:
+            batch.queue.abandon_record(batch, message)
+        if not batch.resolved:  # Other senders still wait for it.
+            raise DeliveryTimeout(message)
+        return future.result()
+
+    def _end_if_topic_is_gone(self) -> bool:
+        """Returns whether the topic that the producer opened was deleted, and if so aborts."""
+        if self._route is not None and self._route.is_replaced:
+            self._failed(TopicReplaced(f"topic {self.topic} was created again"))
+        reason = None if self._refusal is None else self._refusal.reason
+        is_gone = reason in (TopicReplaced.reason, TopicNotFound.reason)
+        if is_gone:
+            self.abort()
+        return is_gone
 
     async def ready(self) -> None:
         """Waits until at least half of the buffer is free.
