@@ -30,7 +30,7 @@ _COLUMNS = (
 _PART_COLUMNS = (
     ("part", "subject"),
     ("next offset", "next_offset"),
-    ("lag", "lag_records"),
+    ("lag", "lag"),
     ("behind", "behind"),
 )
 _PLAN_COLUMNS = (
@@ -71,7 +71,8 @@ def show_mirror(mirror: pb.Mirror, output: Output) -> None:
     if mirror.state == pb.MIRROR_STATE_PROMOTED:
         _print_promotion(mirror.promotion, has_offsets=not mirror.config.drain)
     else:
-        _print_parts(mirror.parts, has_offsets=not mirror.config.drain)
+        has_offsets = not mirror.config.drain
+        _print_parts(mirror.parts, has_offsets=has_offsets, is_lag_unknown=mirror.is_lag_unknown)
 
 
 def show_plan(response: pb.CreateMirrorResponse, output: Output) -> None:
@@ -120,15 +121,20 @@ def _summary(mirror: pb.Mirror) -> dict[str, Any]:
         "state": _state(mirror),
     }
     if mirror.state in _COPYING_STATES:
-        row |= {
-            "topics": None if mirror.config.drain else mirror.topics,  # A drain has no copies.
-            "lag": mirror.lag_records,
-            "behind": shown_duration(mirror.lag_ms),
-        }
-        if mirror.is_lag_unknown:
-            row["lag"] = f"at least {mirror.lag_records:,}" if mirror.lag_records else "unknown"
-            row["behind"] = row["behind"] if mirror.lag_ms else "unknown"
+        row["topics"] = None if mirror.config.drain else mirror.topics  # A drain has no copies.
+        row |= _lag_fields(mirror, is_unknown=mirror.is_lag_unknown)
     return row
+
+
+def _lag_fields(measured: pb.Mirror | pb.MirrorPart, *, is_unknown: bool) -> dict[str, Any]:
+    """While the source is not asked, a figure is a lower bound, and 0 says nothing."""
+    behind = shown_duration(measured.lag_ms)
+    if not is_unknown:
+        return {"lag": measured.lag_records, "behind": behind}
+    return {
+        "lag": f"at least {measured.lag_records:,}" if measured.lag_records else "unknown",
+        "behind": behind if measured.lag_ms else "unknown",
+    }
 
 
 def _print_promotion(promotion: pb.MirrorPromotion, *, has_offsets: bool) -> None:
@@ -157,9 +163,13 @@ def _print_notes(title: str, notes: Sequence[pb.MirrorNote]) -> None:
         print(f"\n{title}:", *map(shown_note, notes), sep="\n  ")
 
 
-def _print_parts(parts: Iterable[pb.MirrorPart], *, has_offsets: bool) -> None:
+def _print_parts(
+    parts: Iterable[pb.MirrorPart], *, has_offsets: bool, is_lag_unknown: bool = False
+) -> None:
     rows = [
-        as_dict(part) | {"subject": shown_name(part.subject), "behind": shown_duration(part.lag_ms)}
+        as_dict(part)
+        | {"subject": shown_name(part.subject)}
+        | _lag_fields(part, is_unknown=is_lag_unknown)
         for part in parts
     ]
     shared = [row for row in rows if row["subject"].startswith(_SHARED_GROUP)]

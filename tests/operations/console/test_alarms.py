@@ -115,6 +115,8 @@ async def test_a_paused_mirror_has_an_unknown_lag(console, client, cluster):
         for _ in range(30):
             await there.send("copied", b"record")
         await expect(tile(console, "Lag")).to_have_text("Unknown")
+        part_lag = console.row("Parts", "copied").get_by_role("cell").nth(2)
+        await expect(part_lag).to_have_text("Unknown")
         assert re.search(r"lag\W+unknown", (await quorumq(cluster, "mirror", "status", "dr")).out)
         await client.mirrors.resume_mirror("dr")
         await expect(console.row("Parts", "copied").get_by_role("cell").nth(1)).to_have_text("30")

@@ -50,3 +50,13 @@ def test_a_drain_shows_no_count_of_topics_and_no_offsets(capsys):
     mirror.parts.add(subject="jobs", lag_records=7, lag_ms=7_000)
     show_mirror(mirror, Output("table"))
     assert not re.search(r"\s0\s", capsys.readouterr().out)
+
+
+def test_the_parts_of_a_paused_mirror_have_a_lower_bound_or_an_unknown_lag(capsys):
+    mirror = pb.Mirror(state=pb.MIRROR_STATE_PAUSED, is_lag_unknown=True)
+    mirror.parts.add(subject="orders", next_offset=5)
+    mirror.parts.add(subject="jobs", next_offset=5, lag_records=7, lag_ms=7_000)
+    show_mirror(mirror, Output("table"))
+    printed = capsys.readouterr().out
+    assert re.search(r"orders\W+5\W+unknown\W+unknown", printed)
+    assert re.search(r"jobs\W+5\W+at least 7\W+7s", printed)

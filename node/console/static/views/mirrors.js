@@ -27,7 +27,7 @@ const COPYING = ["MIRROR_STATE_RUNNING", "MIRROR_STATE_PAUSED", "MIRROR_STATE_DR
 const hasLag = (it) => COPYING.includes(it.state);
 
 /** While the source is not asked, a figure is a lower bound, and 0 says nothing.
- * @param {Api.Mirror} it
+ * @param {Pick<Api.Mirror, "is_lag_unknown">} it
  * @param {number} value
  * @param {(value: number) => string} format */
 function lag(it, value, format) {
@@ -114,7 +114,7 @@ export function Mirror({ name }) {
         ]),
       card("", settings(it)),
       it.state === "MIRROR_STATE_PROMOTED" && promotion(it.promotion),
-      it.parts.length > 0 && card("Parts with the largest lag", parts(it.parts)),
+      it.parts.length > 0 && card("Parts with the largest lag", parts(it.parts, it)),
     ])}
   <//>`;
 }
@@ -159,12 +159,13 @@ function promotion(it) {
       ...(it.is_forced ? forced : {}),
     }),
     notes("info", it.notes),
-    it.parts.length > 0 && parts(it.parts),
+    it.parts.length > 0 && parts(it.parts, { is_lag_unknown: false }),
   ]);
 }
 
-/** @param {Api.MirrorPart[]} given */
-function parts(given) {
+/** @param {Api.MirrorPart[]} given
+ * @param {Pick<Api.Mirror, "is_lag_unknown">} mirror */
+function parts(given, mirror) {
   return table({
     label: "Parts",
     rows: given.map((one, index) => ({ ...one, index })),
@@ -172,8 +173,14 @@ function parts(given) {
     columns: [
       { label: "Part", kind: "wide", cell: (one) => readable(one.subject) || NONE },
       numeric("Next offset", (one) => (isShared(one) ? undefined : one.next_offset)),
-      numeric("Lag", (one) => one.lag_records),
-      numeric("Behind", (one) => one.lag_ms, duration),
+      {
+        ...numeric("Lag", (one) => one.lag_records),
+        cell: (one) => lag(mirror, one.lag_records, count),
+      },
+      {
+        ...numeric("Behind", (one) => one.lag_ms),
+        cell: (one) => lag(mirror, one.lag_ms, duration),
+      },
     ],
   });
 }
