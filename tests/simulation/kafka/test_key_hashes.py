@@ -100,6 +100,27 @@ async def test_the_tools_refuse_keys_that_fit_no_hash_until_one_is_set(cluster, 
 
 
 @with_kafka(nodes=1)
+async def test_keys_from_a_single_partition_do_not_decide_the_hash(cluster, *, tmp_path):
+    async with await ClusterBackend(cluster).connect() as client:
+        await client.admin.create_topic(TOPIC)
+        await fill(cluster, kafka_partition_of, partitions=1)
+        await client.admin.alter_topic(TOPIC, partitions=3)
+        with pytest.raises(CommandFailed, match="Set key_hash"):
+            await run_produce(client, tmp_path / "keys", KEYS, TOMBSTONES)
+        with pytest.raises(RequestRefused, match="Set key_hash"):
+            await publish_as_http(cluster, KEYS)
+        await fill(cluster, kafka_partition_of)
+        await asyncio.sleep(2)  # The node keeps an inconclusive result for a second.
+        assert await publish_as_http(cluster, KEYS) == JAVA
+
+
+@with_kafka(nodes=1)
+async def test_an_empty_topic_of_kafka_gets_the_default_hash(cluster):
+    await cluster.connect().create_topic(TOPIC, 3)
+    assert await publish_as_http(cluster, KEYS) == [crc32(key) % 3 for key in KEYS]
+
+
+@with_kafka(nodes=1)
 async def test_keys_that_a_native_program_has_placed_change_nothing(cluster):
     async with await ClusterBackend(cluster).connect() as client:
         await client.admin.create_topic(TOPIC, partitions=3)
