@@ -1,6 +1,7 @@
 """A node whose disk hangs behaves like one that is down, and one with a slow disk does not lead."""
 
 import asyncio
+import logging
 from contextlib import asynccontextmanager
 
 import pytest
@@ -298,3 +299,24 @@ async def test_a_follower_that_applies_nothing_delays_only_the_first_change_of_r
             await scene.client.routing.bind("amq.direct", queue="orders", routing_key=str(number))
         await asyncio.sleep(0.7)
     nodes[3].engine.recover()
+
+
+@with_topic
+async def test_a_withdrawn_node_does_not_log_each_attempt_to_reach_a_leader(scene, *, caplog):
+    cluster, admin = scene.cluster, scene.client.admin
+    await admin.create_subscription("events", "workers", kind="queue")
+    async with (
+        quorumq.connect(
+            [cluster.client_endpoint(3)], channels=cluster.clients.channel, rng=cluster.random
+        ) as client,
+        client.consumer("events", "workers") as consumer,
+        scene.traffic(),
+    ):
+        await consumer.getmany(1)
+        caplog.set_level(logging.DEBUG, "node.delivery.queue.session.node_link")
+        cluster.nodes[3].engine.hang()
+        await asyncio.sleep(10)
+        assert scene.disks(3)[0].withdrawal.is_active
+        attempts = [one for one in caplog.records if "consuming from node" in one.message]
+        assert {one.levelno for one in attempts} == {logging.DEBUG}
+        cluster.nodes[3].engine.recover()

@@ -76,7 +76,10 @@ class NodeLink:
         try:
             await self.stream.dispatch(partial(self.received, self))
         except CallFailed as failure:
-            logger.info("consuming from node %d: %s", self.node_id, failure)
+            # Every consumer retries an unavailable node many times a second. The transport reports
+            # a lost connection once.
+            level = logging.DEBUG if failure.code.name == "UNAVAILABLE" else logging.INFO
+            logger.log(level, "consuming from node %d: %s", self.node_id, failure)
         finally:
             self.stream.cancel()
             self.ended(self)
