@@ -1,7 +1,9 @@
 """A real node whose log goes to a pipe that nobody reads."""
 
 import asyncio
+import json
 import os
+import subprocess
 from contextlib import suppress
 
 import pytest
@@ -51,3 +53,18 @@ async def test_a_node_serves_and_stops_and_reports_its_lost_audit_entries(
         await cluster.stop_node(1)
     os.close(descriptor)
     assert '"operation": "AuditGap"' in audit.read_text()
+
+
+async def test_a_node_serves_before_the_reader_of_its_audit_pipe_has_started(tmp_path):
+    pipe = tmp_path / "pipe"
+    os.mkfifo(pipe)
+    async with (
+        LocalCluster(1, base_dir=tmp_path / "c", settings={"audit_file": pipe}) as cluster,
+        asyncio.timeout(60),
+        connect(cluster.servers) as client,
+    ):
+        await client.admin.create_topic("orders")
+        await client.send("orders", b"order")
+        reader = await asyncio.create_subprocess_exec("head", "-n1", pipe, stdout=subprocess.PIPE)
+        entry, _ = await reader.communicate()
+    assert json.loads(entry)["operation"] == "CreateTopic"

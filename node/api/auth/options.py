@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import ssl
 from dataclasses import dataclass, field, fields
 from enum import StrEnum
@@ -137,11 +139,7 @@ class SecurityOptions:
     def of(cls, config: NodeConfig) -> SecurityOptions:
         """Raises SecurityFileUnusable."""
         if config.audit_file is not None:
-            try:
-                config.audit_file.open("a").close()
-            except OSError as error:
-                text = f"audit_file: cannot write to {config.audit_file}: {error.strerror}"
-                raise SecurityFileUnusable(text) from error
+            _check_audit_file(config.audit_file)
         oidc_secrets = ("oidc_credentials_file", "oidc_client_secret_file")
         _check_files(config, authorities=("oidc_ca_file",), secrets=oidc_secrets)
         providers = ProviderOptions.of(config)
@@ -188,3 +186,16 @@ def _check_files(
     except OSError as error:
         why = "it has no PEM certificate" if isinstance(error, ssl.SSLError) else error.strerror
         raise SecurityFileUnusable(f"{setting}: cannot read {path}: {why}") from error
+
+
+def _check_audit_file(path: Path) -> None:
+    """Raises SecurityFileUnusable. It does not open a named pipe, because opening one waits for a
+    reader, and closing it ends that reader's input."""
+    try:
+        if not path.is_fifo():
+            path.open("a").close()
+        elif not os.access(path, os.W_OK):
+            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
+    except OSError as error:
+        text = f"audit_file: cannot write to {path}: {error.strerror}"
+        raise SecurityFileUnusable(text) from error
