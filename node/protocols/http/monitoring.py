@@ -60,7 +60,7 @@ async def node_page(
         return 200, b"ok\n"
     if path == "/readyz":
         if not is_ready():
-            return 503, b"sees no controller's leader, or is being drained\n"
+            return 503, b"sees no controller's leader, is being drained, or has a hanging disk\n"
         if names := awaited():
             return 503, f"catching up with {names}\n".encode()
         return 200, b"ready\n"

@@ -91,6 +91,8 @@ async def test_every_port_turns_its_clients_away_until_the_disk_works(tmp_path, 
         flag.touch()
         await table.each(clients, send_until_sent_away)
         await until_readiness_is(sick, 503)
+        _, reason = await get(sick, "/readyz")
+        assert "hanging disk" in reason
         await until(names_the_disk)
         await table.each(clients, be_refused)
         flag.unlink()
