@@ -31,7 +31,7 @@ from statistics import median_low
 from cluster.host_options import HostOptions
 from cluster.load import LoadMeter
 from cluster.peers import Peers
-from cluster.withdrawal import Withdrawal
+from cluster.withdrawal import FLUSH_OVERDUE, Withdrawal
 
 logger = logging.getLogger(__name__)
 
@@ -113,7 +113,7 @@ class DiskHealth:
     def warnings(self) -> Iterator[str]:
         """Yields what `cluster health` says about this disk. Each text continues "node N: "."""
         if self._running_ms() >= _STALL_MS:
-            yield f"its disk has not finished a flush for {self._running_ms() // 1000} s"
+            yield f"{FLUSH_OVERDUE} for {self._running_ms() // 1000} s"
         elif self.slow.is_set():
             yield (
                 "its disk has been much slower than those of the other nodes, so it leads only what"

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 DISK_HANGS = "the node's disk hangs"  # the reason that a withdrawn node gives to peers and clients
+# This begins the warning of a node whose disk hangs, also if it cannot withdraw.
+FLUSH_OVERDUE = "its disk has not finished a flush"
 
 
 class Withdrawal:

@@ -189,7 +189,8 @@ async def test_a_stall_of_all_disks_is_reported_and_disconnects_nobody(scene, *,
         engine.hang()
     async with scene.traffic():
         await scene.stays_calm(7)
-        assert "not finished a flush for" in next(scene.disks(1)[0].warnings())
+        problems = problems_of(await scene.client.admin.get_cluster())
+        assert any(line.startswith("node 1: its disk has not finished a") for line in problems)
         for engine in engines:
             engine.recover()
             await scene.stays_calm(0.2)

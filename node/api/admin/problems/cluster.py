@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from datetime import timedelta
 
 from cluster.controller.model import WAITS
-from cluster.withdrawal import DISK_HANGS
+from cluster.withdrawal import DISK_HANGS, FLUSH_OVERDUE
 from node.api.admin.problems import storage
 from node.api.admin.problems.model import CRITICAL, NOTICE, WARNING, concerning, problem
 from node.base.units import shown_bytes, shown_duration
@@ -171,7 +171,10 @@ def _node_problems(cluster: pb.GetClusterResponse, node: pb.NodeInfo) -> Iterato
         advice = "Check its time synchronization"
         yield problem("clock_off", CRITICAL, summary, advice, value=abs(node.clock_skew_ms) / 1000)
     for text in node.warnings:
-        yield problem("node_warning", WARNING, f"{name}: {text}")
+        if text.startswith(FLUSH_OVERDUE):
+            yield problem("disk_hangs", CRITICAL, f"{name}: {text}", "Repair or replace the disk")
+        else:
+            yield problem("node_warning", WARNING, f"{name}: {text}")
     if node.lists_no_peers:
         peers = ",".join(f"{one.node_id}={one.peer_endpoint}" for one in cluster.nodes)
         advice = (
