@@ -16,7 +16,7 @@ KEY_HASH_NAMES = {number: name for name, number in KEY_HASHES.items()}
 def unknown_hash_text(topic: str) -> str:
     return (
         f"the partition of a key in {topic} is unknown, because the topic does not set key_hash,"
-        " and its stored keys or the copied records were not placed by quorumq's hash. Set"
+        " and its stored keys do not tell the hash, or the copied records had another. Set"
         " key_hash to murmur2 (Kafka's Java client), crc32 (librdkafka) or quorumq, or name the"
         " partition"
     )

@@ -136,9 +136,6 @@ def _is_kafka_topic(topic: Topic) -> bool:
 
 async def _fit_of(topic: Topic, samples: dict[int, KeySample]) -> _Fit:
     has_kafka_keys = any(sample.is_from_kafka for sample in samples.values())
-    if has_kafka_keys and topic.initial_partitions == 1 and samples.keys() == {0}:
-        # Every hash fits the keys of what was once the only partition.
-        return _Fit([], is_from_kafka=True, is_conclusive=False)
     hashes = [pb.KEY_HASH_QUORUMQ, pb.KEY_HASH_CRC32, pb.KEY_HASH_MURMUR2]
     if topic.slot_map and has_kafka_keys:
         # The first two agree on keys from before a growth, but no Kafka client has a slot map.
@@ -149,6 +146,9 @@ async def _fit_of(topic: Topic, samples: dict[int, KeySample]) -> _Fit:
             hashes = [one for one in hashes if has_owned(topic, partition, key, one)]
             keys += 1
             await pause_if_due()
+    if has_kafka_keys and {pb.KEY_HASH_CRC32, pb.KEY_HASH_MURMUR2} <= set(hashes):
+        # The keys are too few, or all from the time when the topic had one partition.
+        return _Fit([], is_from_kafka=True, is_conclusive=False)
     is_from_kafka = has_kafka_keys or _is_kafka_topic(topic)
     return _Fit(hashes, is_from_kafka, is_conclusive=topic.partitions**keys >= _ODDS_MIN)
 

@@ -38,9 +38,9 @@ def other_partition_of(key, partitions):
     return crc32(key[::-1]) % partitions
 
 
-async def fill(cluster, partition_of, partitions=3):
+async def fill(cluster, partition_of, partitions=3, keys=KEYS):
     kafka = cluster.connect()
-    for key in KEYS:
+    for key in keys:
         batch = batch_of(b"old", key=key)
         assert await produce(kafka, batch, partition=partition_of(key, partitions)) >= 0
 
@@ -112,6 +112,15 @@ async def test_keys_from_a_single_partition_do_not_decide_the_hash(cluster, *, t
         await fill(cluster, kafka_partition_of)
         await asyncio.sleep(2)  # The node keeps an inconclusive result for a second.
         assert await publish_as_http(cluster, KEYS) == JAVA
+
+
+@with_kafka(nodes=1)
+async def test_a_key_that_both_hashes_place_alike_does_not_decide_the_hash(cluster):
+    await cluster.connect().create_topic(TOPIC, 3)
+    key = next(key for key in KEYS if kafka_partition_of(key, 3) == crc32(key) % 3)
+    await fill(cluster, kafka_partition_of, keys=[key])
+    with pytest.raises(RequestRefused, match="Set key_hash"):
+        await publish_as_http(cluster, KEYS)
 
 
 @with_kafka(nodes=1)
