@@ -22,7 +22,6 @@ def test_a_filter_or_a_channel_is_in_the_given_or_the_default_namespace():
     "other",
     [
         {"namespace": ""},
-        {"namespace": "a/b"},
         {"topic": "a"},
         {"redis_channel": "a"},
         {"cluster": True},

@@ -1,6 +1,7 @@
 """The salvage reads RocksDB's files as RocksDB does, and loses no more than is damaged."""
 
 import shutil
+from contextlib import suppress
 from random import Random
 
 import pytest
@@ -58,8 +59,12 @@ def crashed(tmp_path_factory):
         """A cancelled compaction leaves an incomplete one, which is no intact file."""
         return [name for name in names if name.endswith(".sst") and name not in live]
 
+    def copy_unless_obsolete(source, target):
+        with suppress(FileNotFoundError):  # RocksDB may still be deleting a flushed log.
+            shutil.copy2(source, target)
+
     copy = tmp_path_factory.mktemp("crashed") / "data"
-    shutil.copytree(running, copy, ignore=unused_tables)
+    shutil.copytree(running, copy, ignore=unused_tables, copy_function=copy_unless_obsolete)
     engine.close()
     return copy, rows
 
