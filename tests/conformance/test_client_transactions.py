@@ -176,7 +176,7 @@ async def test_wrong_arguments_are_refused_at_once(client):
         client.transaction().send("out", b"x")
     async with client.transaction() as tx:
         for name, call in {
-            "value": lambda: tx.send("out", "text"),
+            "value": lambda: tx.send("out", object()),
             "topic": lambda: tx.send(None, b"x"),
             "partition": lambda: tx.send("out", b"x", partition="0"),
             "routing_key": lambda: tx.publish("", b"x", routing_key=5),

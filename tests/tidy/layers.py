@@ -176,7 +176,7 @@ LIBRARIES = {
     "node.testing": "pytest",
     "quorumq.testing.fixtures": "pytest",
     "node.workers": "uvloop",
-    "quorumq": "grpc google.rpc grpc_status h2 opentelemetry zstandard",
+    "quorumq": "grpc google.rpc grpc_status h2 opentelemetry pydantic pydantic_core zstandard",
     "bench": "grpc aiohttp click clients.conformance rich uvloop",
     "bench.compare": "confluent_kafka pika rocksdict",
     "bench.counts": "aio_pika",

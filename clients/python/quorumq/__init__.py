@@ -37,8 +37,9 @@ Continue with `help(quorumq.Producer)` and so on. Their examples assume a connec
     Routing                     Manage exchanges and queues, and publish to them.
     errors                      Handle failures.
 
-Keys and values are bytes. A `Duration` is a number of milliseconds or a `datetime.timedelta`.
-Timestamps are milliseconds since the Unix epoch.
+Keys and values are bytes. A value can also be sent as a str or as JSON; see `Producer.put`. A
+`Duration` is a number of milliseconds or a `datetime.timedelta`. Timestamps are milliseconds since
+the Unix epoch.
 """
 
 # Inside, client.py opens everything on one connection.py, which reaches nodes by a channel.py.

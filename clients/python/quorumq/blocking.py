@@ -76,6 +76,7 @@ from quorumq.security_options import ConnectOptions, FilePath, Token
 from quorumq.servers import bootstrap_endpoints
 from quorumq.settling import Settler
 from quorumq.transaction import Transaction
+from quorumq.values import Value
 
 if TYPE_CHECKING:
     from opentelemetry.trace import TracerProvider
@@ -312,7 +313,7 @@ class BlockingProducer(Blocking[Producer]):
 
     def send(
         self,
-        value: bytes | None,
+        value: Value,
         *,
         key: bytes | None = None,
         headers: Headers = (),

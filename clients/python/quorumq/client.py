@@ -44,6 +44,7 @@ from quorumq.stream_positions import PartitionListener
 from quorumq.transaction import Transaction
 from quorumq.transaction_owners import TransactionOwners
 from quorumq.v1 import messaging_pb2
+from quorumq.values import Value
 
 if TYPE_CHECKING:
     from opentelemetry.trace import TracerProvider
@@ -299,7 +300,7 @@ class Client:
     async def send(
         self,
         topic: str,
-        value: bytes | None,
+        value: Value,
         *,
         key: bytes | None = None,
         headers: Headers = (),
@@ -354,7 +355,7 @@ class Client:
     async def request(
         self,
         topic: str,
-        value: bytes | None,
+        value: Value,
         *,
         reply_topic: str,
         key: bytes | None = None,
@@ -384,7 +385,7 @@ class Client:
 
     @names_arguments
     async def reply(
-        self, request: ConsumedRecord | Record, value: bytes | None, *, headers: Headers = ()
+        self, request: ConsumedRecord | Record, value: Value, *, headers: Headers = ()
     ) -> RecordMetadata:
         """Sends the reply to a record that was sent with `request`, and waits until it is stored.
 

@@ -30,6 +30,7 @@ from quorumq.producer import Producer
 from quorumq.pulling import PulledRecord
 from quorumq.records import Header, Headers, HeaderValue, Record, RecordOptions, header_pairs
 from quorumq.transaction import Transaction
+from quorumq.values import Value
 
 __all__ = ["context_of"]
 
@@ -142,7 +143,7 @@ class _TracedProducer(Producer):
 
     def send(
         self,
-        value: bytes | None,
+        value: Value,
         *,
         key: bytes | None = None,
         headers: Headers = (),
@@ -193,13 +194,11 @@ class _TracedTransaction(Transaction):
         self._spans = spans
         self._open_spans: list[trace.Span] = []
 
-    def send(
-        self, topic: str, value: bytes | None, *, headers: Headers = (), **options: Any
-    ) -> None:
+    def send(self, topic: str, value: Value, *, headers: Headers = (), **options: Any) -> None:
         self._trace(topic, headers, partial(super().send, topic, value, **options))
 
     def publish(
-        self, exchange: str, value: bytes | None, *, headers: Headers = (), **options: Any
+        self, exchange: str, value: Value, *, headers: Headers = (), **options: Any
     ) -> None:
         destination = exchange or options.get("routing_key", "")
         self._trace(destination, headers, partial(super().publish, exchange, value, **options))

@@ -42,6 +42,7 @@ from quorumq.records import (
     RecordOptions,
 )
 from quorumq.v1 import records_pb2
+from quorumq.values import Value, encode_value
 from quorumq.wire import framed_record, keyed_heads, plain_head
 
 BATCH_BYTES_MAX = 256 * 1024
@@ -310,7 +311,7 @@ class Producer:
 
     def send(
         self,
-        value: bytes | None,
+        value: Value,
         *,
         key: bytes | None = None,
         headers: Headers = (),
@@ -370,7 +371,7 @@ class Producer:
 
     async def put(
         self,
-        value: bytes | None,
+        value: Value,
         *,
         key: bytes | None = None,
         headers: Headers = (),
@@ -385,7 +386,9 @@ class Producer:
         call regularly yields to the event loop, so it is safe in a tight loop.
 
         Args:
-            value: The body. In a compacted topic, None deletes the key.
+            value: The body. Bytes are sent as they are, and a str as UTF-8. Plain data, dataclasses
+                and Pydantic models are sent as JSON, which needs the extra `json`. In a compacted
+                topic, None deletes the key.
             key: Records with the same key go to the same partition, and so stay in order.
             headers: A mapping, or a sequence of (name, value) pairs; see `Header`.
             partition: The partition to use. By default the key decides, or else `dedup_id`. Records
@@ -422,7 +425,7 @@ class Producer:
 
     async def send_and_wait(
         self,
-        value: bytes | None,
+        value: Value,
         *,
         key: bytes | None = None,
         headers: Headers = (),
@@ -451,9 +454,7 @@ class Producer:
             options=options,
         )
 
-    async def _send_until(
-        self, deadline: float, value: bytes | None, **fields: Any
-    ) -> RecordMetadata:
+    async def _send_until(self, deadline: float, value: Value, **fields: Any) -> RecordMetadata:
         """Does `start` and `send_and_wait`, but raises DeliveryTimeout at the loop's `deadline`."""
         message = f"the record for {self.topic} was not acknowledged within timeout_ms"
         future: RecordFuture | None = None
@@ -528,7 +529,7 @@ class Producer:
     def _send_full(
         self,
         to: Accumulator,
-        value: bytes | None,
+        value: Value,
         key: bytes | None,
         headers: Headers,
         partition: int | None,
@@ -536,12 +537,12 @@ class Producer:
         dedup_id: str | None,
         options: RecordOptions | None,
     ) -> RecordFuture:
-        """A record with more than key and value, or with other kinds of bytes."""
+        """A record with more than key and value, or with a key or value that is not bytes."""
         key = as_bytes("key", key)
         try:
             record = checked_record(
                 key=key,
-                value=as_bytes("value", value),
+                value=encode_value(value),
                 headers=headers,
                 timestamp_ms=timestamp_ms,
                 dedup_id=dedup_id,

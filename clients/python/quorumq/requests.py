@@ -28,6 +28,7 @@ from quorumq.errors import (
 from quorumq.reader import Reader
 from quorumq.records import Headers, Record, RecordMetadata, header_pairs
 from quorumq.tasks import Tasks
+from quorumq.values import Value
 
 REPLY_TO, CORRELATION_ID = "reply-to", "correlation-id"
 
@@ -52,7 +53,7 @@ class Requests:
     async def ask(
         self,
         topic: str,
-        value: bytes | None,
+        value: Value,
         *,
         reply_topic: str,
         key: bytes | None,
@@ -82,7 +83,7 @@ class Requests:
             ) from None
 
     async def _ask(
-        self, topic: str, value: bytes | None, reply_topic: str, key: bytes | None, headers: Headers
+        self, topic: str, value: Value, reply_topic: str, key: bytes | None, headers: Headers
     ) -> Record:
         correlation_id = self._connection.new_id()
         reply: asyncio.Future[Record] = asyncio.get_running_loop().create_future()
@@ -99,7 +100,7 @@ class Requests:
             del self._waiting[correlation_id]
 
     async def reply(
-        self, request: ConsumedRecord | Record, value: bytes | None, headers: Headers
+        self, request: ConsumedRecord | Record, value: Value, headers: Headers
     ) -> RecordMetadata:
         """See `Client.reply`."""
         told = request.header_map

@@ -20,6 +20,7 @@ from quorumq.errors import from_message
 from quorumq.records import Headers, encoded_header, header_pairs
 from quorumq.v1 import queues_pb2, records_pb2
 from quorumq.v1 import routing_pb2 as pb
+from quorumq.values import Value, encode_value
 
 ExchangeKind = Literal["direct", "fanout", "topic", "headers", "consistent-hash"]
 
@@ -311,7 +312,7 @@ class Routing(ServiceCalls):
     async def publish(
         self,
         exchange: str,
-        value: bytes | None,
+        value: Value,
         *,
         routing_key: str = "",
         headers: Headers = (),
@@ -338,7 +339,7 @@ class Routing(ServiceCalls):
             OutcomeUnknown: The record may have been stored, as when the connection broke.
         """
         record = records_pb2.Record(
-            value=value,
+            value=value if type(value) is bytes else encode_value(value),
             key=key,
             headers=map(encoded_header, header_pairs(headers)),
             subject=routing_key,

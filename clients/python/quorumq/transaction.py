@@ -39,6 +39,7 @@ from quorumq.transaction_owners import ABORT_AWAITED_S, TransactionOwner, Transa
 from quorumq.transaction_steps import StepBuffer
 from quorumq.v1 import messaging_pb2
 from quorumq.v1 import transactions_pb2 as pb
+from quorumq.values import Value, encode_value
 from quorumq.wire import framed_record, keyed_heads, plain_head
 
 TIMEOUT_MS_MIN, TIMEOUT_MS_MAX = 1_000, 3_600_000
@@ -179,7 +180,7 @@ class Transaction:
     def send(
         self,
         topic: str,
-        value: bytes | None,
+        value: Value,
         *,
         key: bytes | None = None,
         headers: Headers = (),
@@ -217,7 +218,7 @@ class Transaction:
     def publish(
         self,
         exchange: str,
-        value: bytes | None,
+        value: Value,
         *,
         routing_key: str = "",
         headers: Headers = (),
@@ -238,7 +239,7 @@ class Transaction:
                 raise wrong_type(name, "str", text)
         record = checked_record(
             key=as_bytes("key", key),
-            value=as_bytes("value", value),
+            value=encode_value(value),
             headers=headers,
             timestamp_ms=None,
             dedup_id=None,
@@ -576,7 +577,7 @@ def _check_partition(partition: int) -> None:
 
 def _framed(
     key: bytes | None,
-    value: bytes | None,
+    value: Value,
     headers: Headers,
     timestamp_ms: int | None,
     options: RecordOptions | None,
@@ -584,7 +585,7 @@ def _framed(
     try:
         record = checked_record(
             key=as_bytes("key", key),
-            value=as_bytes("value", value),
+            value=encode_value(value),
             headers=headers,
             timestamp_ms=timestamp_ms,
             dedup_id=None,

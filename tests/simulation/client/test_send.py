@@ -95,3 +95,14 @@ def test_a_timeout_spares_the_other_records_of_its_batch_and_does_not_delay_clos
             assert now() - began < 1
 
     run_simulation(lambda _: scenario(), seed=1)
+
+
+@simulated(nodes=1)
+async def test_publishing_converts_values(cluster):
+    async with await ClusterBackend(cluster).connect() as client:
+        queue = await client.routing.declare_queue("jobs")
+        await client.routing.publish("", {"id": 1}, routing_key="jobs")
+        async with client.transaction() as tx:
+            tx.publish("", "text", routing_key="jobs")
+        async with client.consumer(queue.queue.topic, queue.queue.subscription) as consumer:
+            assert [(await anext(consumer)).value for _ in range(2)] == [b'{"id":1}', b"text"]

@@ -119,7 +119,7 @@ async def test_timedeltas_in_consuming(client: Client) -> None:
 
 
 WRONG_CALLS: list[tuple[str, Callable[[Any], Any]]] = [
-    ("value", lambda c: c.send("t", "text")),
+    ("value", lambda c: c.send("t", object())),
     ("key", lambda c: c.send("t", b"", key=7)),
     ("topic", lambda c: c.send(7, b"")),
     ("partition", lambda c: c.send("t", b"", partition="0")),

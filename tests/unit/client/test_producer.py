@@ -309,7 +309,7 @@ def test_what_cannot_be_a_record_is_refused_at_once() -> None:
     async def scenario(harness: Harness) -> None:
         topic, producer = await _started(harness)
         with pytest.raises(TypeError):
-            producer.send("text")  # type: ignore[arg-type]
+            producer.send(object())
         with pytest.raises(TypeError):
             producer.send(b"", key="text")  # type: ignore[arg-type]
         with pytest.raises(ValueError, match="reserved"):
