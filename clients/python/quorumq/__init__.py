@@ -31,6 +31,7 @@ Continue with `help(quorumq.Producer)` and so on. Their examples assume a connec
     connect, Client             Connect to a cluster, and create the objects below.
     Producer                    Send records to a topic.
     Consumer, ConsumedRecord    Process a subscription, with acknowledgements and retries.
+    Runner                      Serve several subscriptions with typed handlers until SIGTERM.
     Reader                      Read a topic from any position, without a subscription.
     Transaction                 Send and acknowledge records atomically.
     Admin                       Manage topics, subscriptions and nodes.
@@ -47,6 +48,7 @@ the Unix epoch.
 #   producing   producer.py, accumulator.py, batching.py, delivery.py, produce_link.py, wire.py
 #   reading     reader.py, fetching.py, read_batch.py
 #   consuming   consumer.py, consume_link.py, inbox.py, consumed.py, settling.py, light_stream.py
+#   running     runner.py, typed_handler.py, values.py
 #   transacting transaction.py, transaction_{steps,inputs,owners}.py, enlisting.py, rewinding.py
 #   security    security_options.py, channel_security.py, tls_files.py, tls_diagnosis.py
 #   tracing     otel.py
@@ -97,6 +99,7 @@ from quorumq.records import Record as Record
 from quorumq.records import RecordMetadata as RecordMetadata
 from quorumq.records import RecordOptions as RecordOptions
 from quorumq.routing import Routing as Routing
+from quorumq.runner import Runner as Runner
 from quorumq.schedules import Schedules as Schedules
 from quorumq.security import Security as Security
 from quorumq.servers import DEFAULT_SERVERS as DEFAULT_SERVERS

@@ -1,0 +1,208 @@
+"""Serves several subscriptions in one process, and shuts them down together."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from types import FrameType
+from typing import Any, TypeVar
+
+from quorumq.arguments import Duration, check_positive, seconds
+from quorumq.client import Client
+from quorumq.consumed import ConsumedRecord
+from quorumq.consumer import Consumer
+from quorumq.handling import ErrorHandler
+from quorumq.tasks import Tasks
+from quorumq.typed_handler import TypedHandler
+from quorumq.values import InvalidBody
+
+F = TypeVar("F", bound=Callable[..., object])
+
+# With the default shutdown timeout, this fits into the 30 seconds that Kubernetes grants.
+CLOSE_TIMEOUT_MS = 4_000
+
+
+@dataclass(frozen=True)
+class _Registration:
+    topic: str
+    subscription: str
+    handler: TypedHandler
+    concurrency: int
+    per_key: bool
+    consumer_options: Mapping[str, Any]
+
+
+class Runner:
+    """Calls handlers for the records of several subscriptions, until SIGTERM or `stop`.
+
+    ```python
+    runner = quorumq.Runner()
+
+    @runner.handler("parcels", "labels", concurrency=10)
+    async def print_label(address: str):
+        print("to:", address)
+        runner.stop()  # A service would keep running.
+
+    await client.admin.create_topic("parcels")
+    await client.admin.create_subscription("parcels", "labels", kind="queue")
+    await client.send("parcels", "12 Mill Lane")
+    await runner.run(client)
+    ```
+
+    ```text
+    to: 12 Mill Lane
+    ```
+    """
+
+    def __init__(self) -> None:
+        self._registrations: list[_Registration] = []
+        self._request_stop: Callable[[], object] | None = None  # set while it runs
+
+    def handler(
+        self,
+        topic: str,
+        subscription: str,
+        *,
+        concurrency: int = 1,
+        per_key: bool = True,
+        **consumer_options: Any,
+    ) -> Callable[[F], F]:
+        """Returns a decorator that registers a function for a subscription, and leaves it as it is.
+
+        A parameter that is annotated `ConsumedRecord` or `Record` receives the record. The first
+        other parameter receives the body: as it is for `bytes` or without an annotation, as UTF-8
+        for `str`, and as validated JSON for other types, which needs the extra `json`. A record
+        with an invalid body is dead-lettered at once. Others are settled as by `Consumer.run`.
+
+        A plain function runs on a thread, and so cannot take a `ConsumedRecord`.
+
+        Args:
+            concurrency, per_key: As in `Consumer.run`.
+            **consumer_options: Options of `Client.consumer`.
+        """
+        check_positive("concurrency", concurrency)
+
+        def register(function: F) -> F:
+            if self._request_stop is not None:
+                raise RuntimeError("handlers must be registered before the runner starts")
+            registration = _Registration(
+                topic, subscription, TypedHandler(function), concurrency, per_key, consumer_options
+            )
+            self._registrations.append(registration)
+            return function
+
+        return register
+
+    async def run(
+        self,
+        client: Client,
+        *,
+        shutdown_timeout_ms: Duration = 25_000,
+        on_error: ErrorHandler | None = None,
+    ) -> None:
+        """Serves all subscriptions until `stop` is called or the process receives SIGTERM.
+
+        SIGTERM is handled only on the main thread, and an earlier handler of it is still called.
+        Cancelling this call cancels the handlers and releases their records.
+
+        Args:
+            client: An asyncio client, which stays open.
+            shutdown_timeout_ms: How long running handlers may take to finish after a stop. They are
+                then cancelled, and their records are released.
+            on_error: As in `Consumer.run`. It is also told of invalid bodies.
+
+        Raises:
+            QuorumqError: A consumer cannot continue. The others are stopped first.
+        """
+        timeout_s = seconds("shutdown_timeout_ms", shutdown_timeout_ms)
+        if not isinstance(client, Client):
+            raise TypeError("client must be an asyncio client, as from `quorumq.connect`")
+        if not self._registrations:
+            raise ValueError("the runner has no handlers")
+        if self._request_stop is not None:
+            raise RuntimeError("the runner is already running")
+        stopping = asyncio.Event()
+        self._request_stop = partial(asyncio.get_running_loop().call_soon_threadsafe, stopping.set)
+        try:
+            with _on_sigterm(self.stop):
+                await self._serve(client, stopping, timeout_s, on_error)
+        finally:
+            self._request_stop = None
+
+    def stop(self) -> None:
+        """Makes a running `run` shut down, without waiting. Any thread may call it."""
+        if (request_stop := self._request_stop) is not None:
+            request_stop()
+
+    async def _serve(
+        self,
+        client: Client,
+        stopping: asyncio.Event,
+        timeout_s: float,
+        on_error: ErrorHandler | None,
+    ) -> None:
+        failures: list[BaseException] = []
+        tasks = Tasks(lambda _name, error: failures.append(error))
+        consumers: list[Consumer] = []
+        runs: list[asyncio.Task[None]] = []
+        try:
+            for one in self._registrations:
+                consumers.append(
+                    client.consumer(one.topic, one.subscription, **one.consumer_options)
+                )
+            for one, consumer in zip(self._registrations, consumers, strict=True):
+                running = consumer.run(
+                    partial(_handle, one.handler),
+                    concurrency=one.concurrency,
+                    per_key=one.per_key,
+                    on_error=on_error,
+                )
+                run = tasks.start(running, name=f"handlers of {one.topic}/{one.subscription}")
+                run.add_done_callback(lambda _: stopping.set())
+                runs.append(run)
+            await stopping.wait()
+            for consumer in consumers:
+                consumer.stop()
+            await asyncio.wait(runs, timeout=timeout_s)
+        finally:
+            for consumer in consumers:
+                consumer.stop()  # Otherwise a released record could come straight back.
+            await tasks.close()
+            await asyncio.gather(*(each.close(timeout_ms=CLOSE_TIMEOUT_MS) for each in consumers))
+        if failures:
+            raise failures[0]
+
+
+async def _handle(handler: TypedHandler, record: ConsumedRecord) -> None:
+    try:
+        arguments = handler.bind(record)
+    except InvalidBody as error:
+        record.dead_letter(reason=f"InvalidBody: {error}")
+        raise  # Only the first settlement counts, so this merely reports the error.
+    await handler.call(arguments)
+
+
+@contextmanager
+def _on_sigterm(stop: Callable[[], None]) -> Iterator[None]:
+    """Unlike `loop.add_signal_handler`, this keeps a web server's own handler working."""
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    previous = signal.getsignal(signal.SIGTERM)
+
+    def handle(number: int, frame: FrameType | None) -> None:
+        stop()
+        if callable(previous):
+            previous(number, frame)
+
+    signal.signal(signal.SIGTERM, handle)
+    try:
+        yield
+    finally:
+        if signal.getsignal(signal.SIGTERM) is handle:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL if previous is None else previous)
