@@ -14,6 +14,7 @@ from node.local_cluster import LocalCluster
 from quorumq.loop_thread import LoopThread
 from quorumq.testing.fixtures import quorumq_client as quorumq_client
 from quorumq.testing.fixtures import quorumq_cluster as quorumq_cluster
+from quorumq.testing.fixtures import quorumq_definitions as quorumq_definitions
 from quorumq.testing.fixtures import quorumq_options as quorumq_options
 from quorumq.testing.fixtures import session_cluster
 

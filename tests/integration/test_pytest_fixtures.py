@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from quorumq.testing.fixtures import Cluster, ClusterError
+from quorumq.testing.launcher import apply_definitions
 
 PAGE = Path(__file__).parents[2] / "docs/clients/testing.md"
 
@@ -60,6 +61,26 @@ def test_the_cluster_is_in_this_process(quorumq_cluster):
     assert isinstance(quorumq_cluster, LocalCluster)
 """
 
+DEFINITIONS = """
+topics:
+  - {name: orders, partitions: 2}
+subscriptions:
+  - {name: billing, topic: orders, kind: queue}
+"""
+
+DEFINED = """
+import pytest
+
+@pytest.fixture
+def quorumq_definitions():
+    return "broker.yaml"
+
+@pytest.mark.parametrize("attempt", range(2))
+def test_each_test_starts_with_the_definitions(attempt, quorumq_client):
+    assert quorumq_client.send("orders", b"order", partition=1).offset == 0
+    assert len(quorumq_client.pull("orders", "billing", wait_ms=30_000)) == 1
+"""
+
 
 def run_suite(folder, files, *options):
     for name, source in files.items():
@@ -77,19 +98,27 @@ async def test_the_documented_examples_pass_and_tests_are_isolated(tmp_path, mon
     files = dict(re.findall(r"```python\n# (\w+\.py)\n(.*?)```", PAGE.read_text(), re.DOTALL))
     files |= dict.fromkeys(["node.py", "cluster.py"], "OWNER = 'application'")
     files |= {"test_not_shared.py": ISOLATION, "test_modules.py": OWN_MODULES}
-    assert "5 passed" in run_suite(tmp_path, files)
+    files |= {"broker.yaml": DEFINITIONS, "test_defined.py": DEFINED}
+    assert "7 passed" in run_suite(tmp_path, files)
 
 
 @pytest.mark.longer
 async def test_the_former_plugin_runs_a_secure_cluster_of_three_nodes(tmp_path):
     files = {"conftest.py": SECURE, "test_it.py": LOCAL_CLUSTER + ISOLATION}
-    assert "3 passed" in run_suite(tmp_path, files, "-p", "tests.integration.forks")
+    files |= {"broker.yaml": DEFINITIONS, "test_defined.py": DEFINED}
+    assert "5 passed" in run_suite(tmp_path, files, "-p", "tests.integration.forks")
 
 
 @pytest.mark.longer
 async def test_an_unknown_option_is_named():
     with pytest.raises(ClusterError, match="has 'ampq'; the options are nodes, "):
         Cluster({"ampq": True})
+
+
+@pytest.mark.longer
+async def test_a_missing_definitions_file_is_named(tmp_path):
+    with pytest.raises(ClusterError, match=r"(?s)missing\.yaml could not be applied.*No such file"):
+        apply_definitions(tmp_path / "missing.yaml", "", {})
 
 
 @pytest.mark.exhaustive

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from datetime import timedelta
-from typing import Literal, Protocol, TypeVar
+from typing import Any, Literal, Protocol, TypeVar
 
 from google.protobuf.field_mask_pb2 import FieldMask
 
@@ -19,7 +20,7 @@ from quorumq.arguments import (
 )
 from quorumq.channel import MESSAGE_BYTES_MAX, Method, Q, R
 from quorumq.connection import Connection
-from quorumq.errors import FeatureNotEnabled, InvalidRequest, PermissionDenied
+from quorumq.errors import AlreadyExists, FeatureNotEnabled, InvalidRequest, PermissionDenied
 from quorumq.merged_pages import merged_summary, merged_trace
 from quorumq.offsets import Start, start_position
 from quorumq.records import Record, record_of
@@ -35,6 +36,8 @@ from quorumq.v1 import (
 
 PAGE_SIZE = 1000
 _MATCHES_MAX = 20
+
+_log = logging.getLogger("quorumq")
 
 
 class _PageRequest(Protocol):
@@ -154,6 +157,17 @@ class Admin(ServiceCalls):
         if not validate_only:
             self._connection.created(name)
         return response.topic
+
+    async def declare_topic(self, /, name: str, **options: Any) -> None:
+        """Creates a topic if it is missing, with the options of `create_topic`.
+
+        An existing topic keeps its settings, so an application can call this at each start, also
+        after an operator has changed one. A difference is logged at the level INFO.
+        """
+        try:
+            await self.create_topic(name, **options)
+        except AlreadyExists as error:
+            _log.info("Topic %s keeps its settings: %s", name, error.message)
 
     async def alter_topic(
         self,
@@ -370,6 +384,24 @@ class Admin(ServiceCalls):
             topic=topic, name=name, config=wanted, start=start_position(start)
         )
         return (await self._call(methods.CREATE_SUBSCRIPTION, request)).subscription
+
+    async def declare_subscription(
+        self, /, topic: str, name: str, *, kind: Literal["stream", "queue"], **options: Any
+    ) -> None:
+        """Creates a subscription if it is missing, with the options of `create_subscription`.
+
+        An existing subscription keeps its settings and its position, as with `declare_topic`.
+
+        Raises:
+            AlreadyExists: The subscription exists, but is of the other kind.
+        """
+        try:
+            await self.create_subscription(topic, name, kind=kind, **options)
+        except AlreadyExists as error:
+            for existing in await self.list_subscriptions(topic):
+                if existing.name == name and existing.config.kind != _KINDS.get(kind, kind):
+                    raise
+            _log.info("Subscription %s of %s keeps its settings: %s", name, topic, error.message)
 
     async def alter_subscription(
         self,

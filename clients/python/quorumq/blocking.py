@@ -105,6 +105,7 @@ class BlockingAdmin(_BlockingService[Admin]):
     """The blocking form of `quorumq.Admin`, available as `client.admin`."""
 
     create_topic = waiting(Admin.create_topic)
+    declare_topic = waiting(Admin.declare_topic)
     alter_topic = waiting(Admin.alter_topic)
     activate_topic = waiting(Admin.activate_topic)
     delete_topic = waiting(Admin.delete_topic)
@@ -117,6 +118,7 @@ class BlockingAdmin(_BlockingService[Admin]):
     delete_records = waiting(Admin.delete_records)
     list_producers = waiting(Admin.list_producers)
     create_subscription = waiting(Admin.create_subscription)
+    declare_subscription = waiting(Admin.declare_subscription)
     alter_subscription = waiting(Admin.alter_subscription)
     delete_subscription = waiting(Admin.delete_subscription)
     describe_subscription = waiting(Admin.describe_subscription)

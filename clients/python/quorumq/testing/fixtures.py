@@ -7,8 +7,10 @@ plugin and with none.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, suppress
+from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
 import pytest
@@ -18,6 +20,7 @@ from quorumq.errors import NotFound
 from quorumq.loop_thread import LoopThread
 from quorumq.security_options import VARIABLES
 from quorumq.testing.launcher import ClusterError as ClusterError
+from quorumq.testing.launcher import apply_definitions
 from quorumq.testing.real_cluster import Cluster as Cluster
 
 
@@ -53,14 +56,27 @@ def session_cluster(
 
 
 @pytest.fixture
-def quorumq_cluster(_quorumq_nodes: tuple[Cluster, LoopThread]) -> Cluster:
-    """Returns the session's cluster, with every node running and no topics, queues or exchanges."""
+def quorumq_definitions() -> str | os.PathLike[str] | None:
+    """Override it to return the path of a definitions file, which is applied before each test."""
+    return None
+
+
+@pytest.fixture
+def quorumq_cluster(
+    _quorumq_nodes: tuple[Cluster, LoopThread], quorumq_definitions: str | os.PathLike[str] | None
+) -> Cluster:
+    """Returns the session's cluster, with every node running.
+
+    It has no topics, queues or exchanges except those of `quorumq_definitions`.
+    """
     cluster, thread = _quorumq_nodes
     for node_id in cluster.running:
         cluster.resume(node_id)
     thread.run(cluster.start())
     with _connect(cluster) as client:
         _delete_everything(client)
+    if quorumq_definitions is not None:
+        apply_definitions(Path(quorumq_definitions), cluster.servers, cluster.client_environment)
     return cluster
 
 

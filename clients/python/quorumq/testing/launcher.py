@@ -17,6 +17,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from quorumq.security_options import VARIABLES
+
 _CLOSE_TIMEOUT_S = 60.0
 _CONFLICTING_FILES = ("node.py", "node/__init__.py", "cluster.py", "cluster/__init__.py")
 
@@ -90,6 +92,27 @@ class Launcher:
         if "No module named 'node'" in output:
             return ClusterError(f"a test cluster needs quorumq-server installed in {sys.prefix}")
         return ClusterError(f"the test cluster has ended with exit code {code}\n{output}")
+
+
+def apply_definitions(file: Path, servers: str, credentials: Mapping[str, str]) -> None:
+    """Runs `quorumq definitions apply`. Raises ClusterError with its output if it fails."""
+    environment = _environment({})
+    # The developer's shell and saved contexts may describe another cluster.
+    for variable in (*VARIABLES.values(), "QUORUMQ_CONTEXT"):
+        environment.pop(variable, None)
+    with tempfile.TemporaryDirectory() as empty_folder:
+        environment["QUORUMQ_CONTEXT_FILE"] = str(Path(empty_folder, "contexts.json"))
+        environment["QUORUMQ_SERVERS"] = servers
+        arguments = ["definitions", "apply", "--yes", str(file.absolute())]
+        result = subprocess.run(
+            [sys.executable, "-P", "-m", "node", *arguments],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            env={**environment, **credentials},
+            text=True,
+        )
+    if result.returncode != 0:
+        raise ClusterError(f"{file} could not be applied:\n{result.stdout}{result.stderr}")
 
 
 def _environment(overrides: Mapping[str, str]) -> dict[str, str]:
