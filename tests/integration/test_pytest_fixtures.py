@@ -98,21 +98,26 @@ async def test_the_documented_examples_pass_and_tests_are_isolated(tmp_path, mon
     files = dict(re.findall(r"```python\n# (\w+\.py)\n(.*?)```", PAGE.read_text(), re.DOTALL))
     files |= dict.fromkeys(["node.py", "cluster.py"], "OWNER = 'application'")
     files |= {"test_not_shared.py": ISOLATION, "test_modules.py": OWN_MODULES}
-    files |= {"broker.yaml": DEFINITIONS, "test_defined.py": DEFINED}
-    assert "7 passed" in run_suite(tmp_path, files)
+    assert "5 passed" in run_suite(tmp_path, files)
 
 
 @pytest.mark.longer
 async def test_the_former_plugin_runs_a_secure_cluster_of_three_nodes(tmp_path):
     files = {"conftest.py": SECURE, "test_it.py": LOCAL_CLUSTER + ISOLATION}
-    files |= {"broker.yaml": DEFINITIONS, "test_defined.py": DEFINED}
-    assert "5 passed" in run_suite(tmp_path, files, "-p", "tests.integration.forks")
+    assert "3 passed" in run_suite(tmp_path, files, "-p", "tests.integration.forks")
 
 
 @pytest.mark.longer
 async def test_an_unknown_option_is_named():
     with pytest.raises(ClusterError, match="has 'ampq'; the options are nodes, "):
         Cluster({"ampq": True})
+
+
+@pytest.mark.longer
+async def test_definitions_are_applied_before_each_test(tmp_path, monkeypatch):
+    monkeypatch.setenv("QUORUMQ_TLS", "true")  # meant for another cluster
+    files = {"broker.yaml": DEFINITIONS, "test_it.py": DEFINED}
+    assert "2 passed" in run_suite(tmp_path, files, "-p", "quorumq.testing.fixtures")
 
 
 @pytest.mark.longer

@@ -751,6 +751,7 @@ class BlockingClient(Blocking[Client]):
     settle = waiting(Client.settle)
     request = waiting(Client.request)
     reply = waiting(Client.reply)
+    reply_error = waiting(Client.reply_error)
     _exit = closing(Client.__aexit__)
 
     def __init__(self, there: Client, thread: LoopThread) -> None:

@@ -367,11 +367,13 @@ class Client:
         Args:
             reply_topic: An existing topic other than `topic`. Clients can share it, but each then
                 reads all its replies.
-            timeout_ms: The time limit for sending the request and receiving the reply.
+            timeout_ms: The time limit for sending the request and receiving the reply. The request
+                expires with it, so that queues do not deliver it later.
 
         Raises:
             RequestTimeout: No reply arrived in time. Unless the error's `outcome_known` is true,
-                the request may still be processed.
+                a consumer may have received the request.
+            HandlerFailed: The responder reported an error; see `reply_error`.
             TopicNotFound: One of the topics does not exist.
         """
         return await self._requests.ask(
@@ -396,6 +398,16 @@ class Client:
             InvalidRequest: The record lacks the header `reply-to` or `correlation-id`.
         """
         return await self._requests.reply(request, value, headers)
+
+    @names_arguments
+    async def reply_error(
+        self, request: ConsumedRecord | Record, error: Exception
+    ) -> RecordMetadata:
+        """Works like `reply`, but makes the requester's `request` raise HandlerFailed.
+
+        The requester receives the class name and the text of `error`, up to 1,000 bytes.
+        """
+        return await self._requests.reply_error(request, error)
 
     @names_arguments
     async def pull(

@@ -355,6 +355,15 @@ class InternalError(QuorumqError):
     code = grpc.StatusCode.INTERNAL
 
 
+class HandlerFailed(QuorumqError):
+    """The responder to `Client.request` reported an error, and may have done a part of its work.
+
+    The message has the class name and the text of the responder's exception.
+    """
+
+    reason = "HANDLER_FAILED"
+
+
 # These keep their class even if an earlier attempt leaves the outcome unknown.
 ACCESS_ERRORS = (Unauthenticated, PermissionDenied)
 

@@ -2,22 +2,28 @@
 share. Both are records like any other, so a request outlives whoever answers it.
 
 A request says in its headers where the reply goes (`reply-to`) and which one it is
-(`correlation-id`). The client reads the replies of all, and takes its own.
+(`correlation-id`). The client reads the replies of all, and takes its own. A reply with the header
+`reply-error` reports a failure.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 from quorumq.arguments import (
     check_name,
 )
+from quorumq.checking import YEAR_MS
 from quorumq.connection import Connection, report
-from quorumq.consumed import ConsumedRecord
+from quorumq.consumed import ConsumedRecord, cut_reason
 from quorumq.errors import (
     Closed,
     Corrupt,
+    DeliveryTimeout,
+    FeatureNotEnabled,
+    HandlerFailed,
     InvalidRequest,
     OutcomeUnknown,
     PermissionDenied,
@@ -26,11 +32,18 @@ from quorumq.errors import (
     RequestTimeout,
 )
 from quorumq.reader import Reader
-from quorumq.records import Headers, Record, RecordMetadata, header_pairs
+from quorumq.records import Headers, Record, RecordMetadata, RecordOptions, header_pairs
 from quorumq.tasks import Tasks
 from quorumq.values import Value
 
 REPLY_TO, CORRELATION_ID = "reply-to", "correlation-id"
+REPLY_ERROR = "reply-error"
+
+
+def asks_for_reply(record: ConsumedRecord | Record) -> bool:
+    """Returns whether the record has the headers of a request."""
+    headers = record.header_map
+    return isinstance(headers.get(REPLY_TO), str) and headers.get(CORRELATION_ID) is not None
 
 
 class Requests:
@@ -65,11 +78,18 @@ class Requests:
         if reply_topic == topic:
             raise ValueError(f"replies need a topic of their own: {topic} has the requests")
         follows, limit = False, f"{timeout_s * 1000:.0f} ms"
+        deadline = asyncio.get_running_loop().time() + timeout_s
         try:
-            async with asyncio.timeout(timeout_s):
+            async with asyncio.timeout_at(deadline):
                 await self._follow(reply_topic)
-                follows = True
-                return await self._ask(topic, value, reply_topic, key, headers)
+            follows = True
+            reply = await self._ask(topic, value, reply_topic, key, headers, deadline)
+        except DeliveryTimeout as error:
+            raise DeliveryTimeout(
+                f"the request was not acknowledged within {limit}: {error.message}",
+                reason=RequestTimeout.reason,
+                outcome_known=error.outcome_known,
+            ) from None
         except TimeoutError:
             if not follows:
                 raise RequestTimeout(
@@ -78,12 +98,21 @@ class Requests:
                     outcome_known=True,
                 ) from None
             raise RequestTimeout(
-                f"no reply came in {reply_topic} within {limit}. The request may be stored"
-                f" in {topic}, and still be processed"
+                f"no reply came in {reply_topic} within {limit}. The request is stored"
+                f" in {topic}, and a consumer may have received it"
             ) from None
+        if (failure := reply.header_map.get(REPLY_ERROR)) is not None:
+            raise HandlerFailed(str(failure))
+        return reply
 
     async def _ask(
-        self, topic: str, value: Value, reply_topic: str, key: bytes | None, headers: Headers
+        self,
+        topic: str,
+        value: Value,
+        reply_topic: str,
+        key: bytes | None,
+        headers: Headers,
+        deadline: float,
     ) -> Record:
         correlation_id = self._connection.new_id()
         reply: asyncio.Future[Record] = asyncio.get_running_loop().create_future()
@@ -94,8 +123,15 @@ class Requests:
                 (REPLY_TO, reply_topic),
                 (CORRELATION_ID, correlation_id),
             )
-            await self._send(topic, value, key=key, headers=told)
-            return await reply
+            left_ms = (deadline - asyncio.get_running_loop().time()) * 1000
+            left_ms = min(max(left_ms, 1), YEAR_MS)
+            send = partial(self._send, topic, value, key=key, headers=told, timeout_ms=left_ms)
+            try:
+                await send(options=RecordOptions(ttl_ms=left_ms))
+            except FeatureNotEnabled:  # The topic's feature level has no expiry.
+                await send()
+            async with asyncio.timeout_at(deadline):
+                return await reply
         finally:
             del self._waiting[correlation_id]
 
@@ -104,8 +140,8 @@ class Requests:
     ) -> RecordMetadata:
         """See `Client.reply`."""
         told = request.header_map
-        reply_topic, correlation_id = told.get(REPLY_TO), told.get(CORRELATION_ID)
-        if not isinstance(reply_topic, str) or correlation_id is None:
+        reply_topic, correlation_id = str(told.get(REPLY_TO)), told.get(CORRELATION_ID)
+        if not asks_for_reply(request):
             where = f"{request.topic}, partition {request.partition}, offset {request.offset}"
             raise InvalidRequest(
                 f"the record at {where} asks for no reply: it lacks the header {REPLY_TO} or"
@@ -120,6 +156,13 @@ class Requests:
                 f" needs `produce` on its reply topic {reply_topic}: {error.message}",
                 outcome_known=error.outcome_known,
             ) from None
+
+    async def reply_error(
+        self, request: ConsumedRecord | Record, error: Exception
+    ) -> RecordMetadata:
+        """See `Client.reply_error`."""
+        description = cut_reason(f"{type(error).__name__}: {error}")
+        return await self.reply(request, None, [(REPLY_ERROR, description)])
 
     async def close(self) -> None:
         """Whoever waits for a reply is told."""

@@ -16,10 +16,12 @@ from quorumq.arguments import Duration, check_positive, seconds
 from quorumq.client import Client
 from quorumq.consumed import ConsumedRecord
 from quorumq.consumer import Consumer
+from quorumq.errors import RecordTooLarge
 from quorumq.handling import ErrorHandler
+from quorumq.requests import asks_for_reply
 from quorumq.tasks import Tasks
 from quorumq.typed_handler import TypedHandler
-from quorumq.values import InvalidBody
+from quorumq.values import InvalidBody, encode_value
 
 F = TypeVar("F", bound=Callable[..., object])
 
@@ -34,6 +36,7 @@ class _Registration:
     handler: TypedHandler
     concurrency: int
     per_key: bool
+    replies: bool
     consumer_options: Mapping[str, Any]
 
 
@@ -70,6 +73,7 @@ class Runner:
         *,
         concurrency: int = 1,
         per_key: bool = True,
+        replies: bool = False,
         **consumer_options: Any,
     ) -> Callable[[F], F]:
         """Returns a decorator that registers a function for a subscription, and leaves it as it is.
@@ -83,6 +87,8 @@ class Runner:
 
         Args:
             concurrency, per_key: As in `Consumer.run`.
+            replies: Whether to answer records of `Client.request` with the function's result. If it
+                raises, the requester receives the error, and the record is not retried.
             **consumer_options: Options of `Client.consumer`.
         """
         check_positive("concurrency", concurrency)
@@ -91,7 +97,13 @@ class Runner:
             if self._request_stop is not None:
                 raise RuntimeError("handlers must be registered before the runner starts")
             registration = _Registration(
-                topic, subscription, TypedHandler(function), concurrency, per_key, consumer_options
+                topic,
+                subscription,
+                TypedHandler(function),
+                concurrency,
+                per_key,
+                replies,
+                consumer_options,
             )
             self._registrations.append(registration)
             return function
@@ -157,7 +169,9 @@ class Runner:
                 )
             for one, consumer in zip(self._registrations, consumers, strict=True):
                 running = consumer.run(
-                    partial(_handle, one.handler),
+                    partial(_answer, client, one.handler)
+                    if one.replies
+                    else partial(_handle, one.handler),
                     concurrency=one.concurrency,
                     per_key=one.per_key,
                     on_error=on_error,
@@ -178,13 +192,35 @@ class Runner:
             raise failures[0]
 
 
-async def _handle(handler: TypedHandler, record: ConsumedRecord) -> None:
+async def _handle(handler: TypedHandler, record: ConsumedRecord) -> object:
     try:
         arguments = handler.bind(record)
     except InvalidBody as error:
         record.dead_letter(reason=f"InvalidBody: {error}")
         raise  # Only the first settlement counts, so this merely reports the error.
-    await handler.call(arguments)
+    return await handler.call(arguments)
+
+
+async def _answer(client: Client, handler: TypedHandler, record: ConsumedRecord) -> None:
+    """Handles a record and replies to it. If no reply can be stored, the record is retried."""
+    if not asks_for_reply(record):
+        await _handle(handler, record)
+        return
+    try:
+        body = encode_value(await _handle(handler, record))
+    except Exception as error:
+        await _refuse(client, record, error)
+        raise
+    try:
+        await client.reply(record, body)
+    except RecordTooLarge as error:
+        await _refuse(client, record, error)
+        raise
+
+
+async def _refuse(client: Client, record: ConsumedRecord, error: Exception) -> None:
+    await client.reply_error(record, error)
+    record.ack()  # A retry could do the work after the requester was told that it had failed.
 
 
 @contextmanager

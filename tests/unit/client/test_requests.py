@@ -57,9 +57,10 @@ def test_a_request_that_nobody_answers_says_so() -> None:
             async with client.producer("prices") as producer:
                 await producer.send_and_wait(b"not asked")
             async with client.consumer("prices", "pricing") as consumer:
-                records = [await anext(consumer) for _ in range(2)]
+                record = await anext(consumer)
+                assert record.value == b"not asked"  # The request has expired.
                 with pytest.raises(errors.InvalidRequest, match="asks for no reply"):
-                    await client.reply(next(r for r in records if r.value), b"")
+                    await client.reply(record, b"")
 
     run_simulation(lambda _: scenario(), seed=1)
 
