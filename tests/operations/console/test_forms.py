@@ -108,12 +108,42 @@ async def test_disconnected_and_rejected_messages_are_where_the_pages_say(consol
         messages = [await held.get() for _ in range(5)]
         leases = await client.admin.list_leases("work", "queue")
         assert {span.failed_attempts for lease in leases for span in lease.ranges} == {0}
+        await channel.default_exchange.publish(aio_pika.Message(b"ordinary"), "parked")
         for message in messages:
             await message.reject()
         await console.open("dead-letters")
         await expect(console.row("Dead-letter topics", "parked")).to_contain_text("work5")
+        await channel.default_exchange.publish(aio_pika.Message(b"ordinary"), "parked")
     await client.policies.delete_policy("park")
     await client.routing.delete_exchange("failures")
     await console.open("queues/default/parked")
     await console.follow("Dead letters", console.main)
     await expect(console.row("Reasons", "rejected")).to_contain_text("5")
+
+
+async def test_an_edited_stream_keeps_its_declaration(console, cluster, client):
+    arguments = {"x-queue-type": "stream", "x-max-age": "252h"}
+    async with await aio_pika.connect(cluster.nodes[1].amqp_url) as connection:
+        channel = await connection.channel()
+        await channel.declare_queue("history", durable=True, arguments=arguments)
+        await console.open("queues/default/history")
+        await console.press("Edit")
+        await expect(console.dialog.get_by_label("Keep messages for")).to_have_value("252 h")
+        await client.admin.alter_topic("history", retention_bytes=2**30)
+        await console.submit("Save", {"Keep messages for": "3 d"})
+        await channel.declare_queue("history", durable=True, arguments=arguments)
+    config = (await client.admin.describe_topic("history")).topic.config
+    assert (config.retention_ms, config.retention_bytes) == (3 * 86_400_000, 2**30)
+
+
+async def test_a_queue_gets_partitions_and_a_refused_edit_changes_nothing(console, client):
+    console.expect_error("status of 4")
+    await client.routing.declare_queue("wide")
+    await console.open("queues/default/wide")
+    await console.press("Edit")
+    await console.dialog.get_by_text("More settings").click()
+    fields = {"Message TTL": "1 h", "Replicas": "7"}
+    await console.submit("Save", fields, refusal="7 replicas")
+    await console.submit("Save", {"Message TTL": "", "Replicas": "1", "Partitions": "3"})
+    assert (await client.admin.describe_topic("wide")).topic.config.partitions == 3
+    assert not (await client.routing.get_queue("wide")).config.HasField("message_ttl_ms")

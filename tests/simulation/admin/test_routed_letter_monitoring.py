@@ -141,3 +141,22 @@ async def test_only_the_queue_that_a_fixed_key_reaches_is_marked(cluster, *, kin
     await reject(work, 1)
     assert await marked(cluster) == {target: 1}
     assert await Declared(cluster, target.removeprefix("default/")).get(wait_ms=1_000)
+
+
+@pytest.mark.longer
+@with_api(nodes=1)
+async def test_letters_between_ordinary_messages_outlive_their_route(cluster):
+    dead, work = await declared(cluster, "dead"), await declared(cluster, "work")
+    await set_policy(cluster, "^work$", **into("dead"))
+    await dead.publish(b"first")
+    await work.publish(*numbers(3))
+    await reject(work, 3)
+    await asyncio.sleep(1)
+    await dead.publish(b"last")
+    await delete_policy(cluster)
+    assert await marked(cluster) == {"default/dead": 3}
+    await restart_all(cluster)
+    assert await marked(cluster) == {"default/dead": 3}
+    _, *letters = await dead.get(4, wait_ms=1_000)
+    await dead.settle(letters, ack={})
+    assert await marked(cluster) == {}
