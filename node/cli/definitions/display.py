@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
+from node.base.rpc.readable_names import readable
 from node.cli.definitions import sections as s
 from node.cli.definitions.state import ClusterState
 from node.cli.framework import failures
@@ -36,7 +37,7 @@ def omissions(state: ClusterState) -> list[str]:
     lines += [f"{section.name}, which {principal} may not list" for section in state.denied]
     if state.is_partial:
         lines.append(f"whatever else {principal} may not see")
-    return lines + [label(item) for item in sorted(state.automatic)]
+    return lines + [readable(label(item)) for item in sorted(state.automatic)]
 
 
 def omission_comments(state: ClusterState) -> str:

@@ -121,6 +121,12 @@ async def new_user(client, name, *actions, **resource):
     return {"User": name, "Password": "correct horse"}
 
 
+async def keep_the_right(console):
+    await expect(console.dialog).to_contain_text("You are the last administrator")
+    await console.press("Cancel", console.dialog)
+    await expect(console.page.get_by_role("dialog")).to_have_count(0)
+
+
 async def test_the_forms_of_access_do_what_they_say(console, client, cluster):
     await new_user(client, "alice", "consume", topic="alerts")
     await client.security.create_token("alice")
@@ -144,8 +150,20 @@ async def test_the_forms_of_access_do_what_they_say(console, client, cluster):
         acl_pattern(it) if "*" in it else topic_candidates(it)[0] for it in resources
     ]
 
+    await console.press("Grant access")
+    await console.dialog.get_by_label("Action").select_option(label="Admin")
+    await console.dialog.get_by_label("Whole cluster").check()
+    await console.dialog.get_by_label("Deny").check()
+    await console.submit("Grant", {"Principal": "al"})
+    await keep_the_right(console)
     await console.follow("Users")
-    await console.follow("Rights", console.table("Users").get_by_role("row", name="al Enabled"))
+    own_row = console.table("Users").get_by_role("row", name="al Enabled")
+    for action, fields in (("Disable", {}), ("Delete", {"Type al to confirm": "al"})):
+        await console.press(action, own_row)
+        await console.submit(action, fields)
+        await keep_the_right(console)
+
+    await console.follow("Rights", own_row)
     await expect(console.table("ACL entries").locator("tbody strong")).to_have_text(["al"])
     await console.press("Revoke")
     await console.submit("Revoke")

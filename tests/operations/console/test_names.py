@@ -59,6 +59,9 @@ async def test_forms_create_what_a_client_finds_in_its_virtual_host(console, clu
         "Create mapping", {"Topic filter": "a/#", "Name of the target": "/prod/audit"}
     )
     await expect(console.row("Mappings", "a/#").get_by_role("cell").first).to_have_text("/prod")
+    await console.open("definitions")
+    await console.press("Export")
+    await console.shows("subscription mqtt-mapping of audit in /prod")
 
 
 async def test_a_name_is_shown_whole_and_found_as_it_is_shown(console, cluster):
@@ -84,3 +87,42 @@ async def test_a_name_is_shown_whole_and_found_as_it_is_shown(console, cluster):
     await console.page.keyboard.press("Control+k")
     await console.dialog.get_by_role("combobox").fill("shop/eu/gone")
     await expect(console.dialog.get_by_role("option").first).to_contain_text("shop/eu/gone")
+
+
+@pytest.mark.parametrize("vhost", ["depot/eu", "depot us"])
+async def test_a_policy_applies_in_its_virtual_host(console, cluster, vhost):
+    async with channel_in(cluster, vhost) as channel:
+        await channel.declare_queue("capped", durable=True)
+        await console.open("policies")
+        await console.press("Create policy")
+        fields = {"Name": "cap", "Namespace": vhost, "Pattern": "^capped$", "Maximum length": "5"}
+        await console.submit("Create", fields)
+        await console.press("Edit", console.row("Policies", f"{vhost}/cap"))
+        await console.dialog.get_by_label("When full").select_option(label="Refuse")
+        await console.submit("Save", {"Maximum length": "1"})
+        await console.submit("Apply")  # Refusing comes with a warning.
+        await channel.default_exchange.publish(aio_pika.Message(b"fits"), "capped")
+        with pytest.raises(aio_pika.exceptions.DeliveryError):
+            await channel.default_exchange.publish(aio_pika.Message(b"too many"), "capped")
+    await console.press("Delete", console.row("Policies", f"{vhost}/cap"))
+    await console.submit("Delete")
+    await expect(console.row("Policies", f"{vhost}/cap")).to_have_count(0)
+
+
+async def test_mqtt_lists_are_filtered_by_namespace(console, client):
+    retained = "plant.20eu.esc/mqtt.retained"
+    await client.admin.create_topic(retained, compaction=True)
+    await client.send(retained, b"21.5", key=b"hall/heat")
+    await console.open("mqtt/retained")
+    await console.shows("No retained messages")
+    await console.main.get_by_label("Namespace").fill("plant eu")
+    await console.press("Filter")
+    await expect(console.row("Retained messages", "hall/heat")).to_contain_text("21.5")
+
+    await client.admin.create_topic("meters")
+    await client.mqtt.set_mapping("meters/#", topic="meters")
+    await console.open("mqtt/mappings")
+    await console.main.get_by_label("Filter Mappings").fill("nothing")
+    await expect(console.row("Mappings", "meters/#")).to_have_count(0)
+    await console.main.get_by_label("Filter Mappings").fill("default")
+    await expect(console.row("Mappings", "meters/#")).to_be_visible()

@@ -32,7 +32,7 @@ export function problemList(problems, sample, here) {
     .map((it) => {
       const tone = worstTone([it]);
       const [action, link] = destination(it, sample);
-      const advice = it.advice && `${it.advice.replaceAll("`", "")}. `;
+      const advice = it.advice && `${readable(it.advice).replaceAll("`", "")}. `;
       return html`<li class=${tone}>
         ${icon(tone)}
         <div><strong>${title(it)}</strong><p class="muted">${advice}${SPACE_KINDS.includes(it.kind) && [...largestTopics(sample), DISK_ADVICE].join(" ")}</p></div>

@@ -336,7 +336,7 @@ function Mappings() {
         rows,
         id: (it) => JSON.stringify([it.namespace, it.topic_filter, it.topic, it.exchange]),
         search: (it) =>
-          `${it.topic_filter} ${it.topic ? shortName(it.topic) : qualifiedName({ ...it, name: it.exchange ?? "" })}`,
+          `${readable(it.namespace)} ${it.topic_filter} ${it.topic ? shortName(it.topic) : qualifiedName({ ...it, name: it.exchange ?? "" })}`,
         columns: MAPPING_COLUMNS,
         empty: empty("mqtt", "No mappings", hint),
       }),

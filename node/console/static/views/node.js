@@ -11,6 +11,7 @@ import { limitText, nodeTransfers } from "../components/transfers.js";
 import { admin, listAll, listTopics } from "../lib/api.js";
 import { useCluster } from "../lib/cluster.js";
 import { count, duration, NONE, protocolLabel, shortName, size } from "../lib/format.js";
+import { readable } from "../lib/names.js";
 import { NORMAL_MS, SLOW_MS, useQuery } from "../lib/query.js";
 import { href, setParams, topicHref, useRoute } from "../lib/router.js";
 import { can } from "../lib/session.js";
@@ -131,7 +132,7 @@ function operationNotice(operation) {
   const waits = progress.startsWith("waits");
   const text = waits ? `${name} ${progress}.` : `${name} is running: ${progress || "starting"}.`;
   const target = href(["operations"], { q: operation.operation_id });
-  return notice(waits ? "warning" : "info", html`${text} ${link(target, "View operation")}`);
+  return notice(waits ? "warning" : "info", html`${readable(text)} ${link(target, "View operation")}`);
 }
 
 /** @param {Api.WorkerInfo[]} workers */
