@@ -9,6 +9,7 @@ from dataclasses import asdict
 
 from google.protobuf.json_format import MessageToDict
 
+from node.base.rpc.readable_names import readable
 from node.store.metadata import kinds
 from node.store.metadata.former_queues import former_queue
 from node.store.metadata.objects import model as objects
@@ -94,7 +95,7 @@ def is_listed(key, export):
     labels = [f"queue {name}", f"topic {name}"]
     if kind == "subscription":
         labels.append(f"subscription {rest[0]} of {name}")
-    return any(f"# Omitted: {label}\n" in export for label in labels)
+    return any(f"# Omitted: {readable(label)}\n" in export for label in labels)
 
 
 def differences(original, copy):
