@@ -101,7 +101,7 @@ class Client:
         self._requests = Requests(
             connection,
             send=self.send,
-            reader=lambda topic: self.reader(topic, start="latest"),
+            reader=lambda topic, start: self.reader(topic, start=start),
         )
 
     @names_arguments

@@ -30,7 +30,10 @@ from quorumq.errors import (
     QuorumqError,
     RecordTooLarge,
     RequestTimeout,
+    TopicNotFound,
+    TopicReplaced,
 )
+from quorumq.offsets import Start
 from quorumq.reader import Reader
 from quorumq.records import Headers, Record, RecordMetadata, RecordOptions, header_pairs
 from quorumq.tasks import Tasks
@@ -54,7 +57,7 @@ class Requests:
         connection: Connection,
         *,
         send: Callable[..., Awaitable[RecordMetadata]],
-        reader: Callable[[str], Reader],
+        reader: Callable[[str, Start], Reader],
     ) -> None:
         self._connection = connection
         self._send = send
@@ -176,7 +179,7 @@ class Requests:
         """Returns when every reply from now on is read."""
         reader = self._readers.get(topic)
         if reader is None:
-            reader = self._readers[topic] = self._new_reader(topic)
+            reader = self._readers[topic] = self._new_reader(topic, "latest")
             self._tasks.start(self._take(topic, reader), name=f"replies in {topic}")
         try:
             await reader.start()
@@ -187,9 +190,11 @@ class Requests:
             ) from None
 
     async def _take(self, topic: str, reader: Reader) -> None:
+        may_reopen = True
         while True:
             try:
                 async for record in reader:
+                    may_reopen = True
                     correlation_id = str(record.header_map.get(CORRELATION_ID))
                     _, reply = self._waiting.get(correlation_id, ("", None))
                     if reply is not None and not reply.done():  # else a repeat, or for others
@@ -198,6 +203,13 @@ class Requests:
                 continue  # it is skipped
             except QuorumqError as error:
                 if error.retriable or isinstance(error, OutcomeUnknown):  # the reader goes on
+                    continue
+                is_awaited = any(awaited == topic for awaited, _ in self._waiting.values())
+                if may_reopen and is_awaited and isinstance(error, TopicReplaced | TopicNotFound):
+                    # A new topic of this name may already hold the replies.
+                    may_reopen, former = False, reader
+                    reader = self._readers[topic] = self._new_reader(topic, "earliest")
+                    await former.close()
                     continue
                 del self._readers[topic]  # whoever asks next tries anew
                 for reply_topic, reply in self._waiting.values():

@@ -62,3 +62,31 @@ async def test_a_topic_without_expiry_still_takes_requests(cluster):
 
         failure, _ = await asyncio.gather(ask(client, b"?"), refuse(), return_exceptions=True)
         assert str(failure) == "HANDLER_FAILED: KeyError: 'sku'"
+
+
+@simulated(nodes=1)
+async def test_requests_follow_recreated_topics(cluster):
+    backend = ClusterBackend(cluster)
+    async with await backend.connect() as client, await backend.connect() as responder:
+
+        async def echo():
+            request = await anext(responder.reader("questions"))
+            await responder.reply(request, request.value)
+
+        for body in (b"first", b"second"):
+            await create_topics(responder)
+            reply, _ = await asyncio.gather(ask(client, body), echo())
+            assert reply.value == body
+            for topic in ("questions", "answers"):
+                await responder.admin.delete_topic(topic)
+
+        await create_topics(responder)
+
+        async def delete_reply_topic():
+            await anext(responder.reader("questions"))
+            await responder.admin.delete_topic("answers")
+
+        failure, _ = await asyncio.gather(
+            ask(client, b"third"), delete_reply_topic(), return_exceptions=True
+        )
+        assert isinstance(failure, errors.TopicNotFound)
