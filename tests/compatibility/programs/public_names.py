@@ -10,6 +10,8 @@ from node.base.config.settings import SETTINGS
 from node.cli.root import cli
 
 MODULES = ("quorumq", "quorumq.blocking", "quorumq.errors", "quorumq.testing")
+# The library never returns these tuples, so no program unpacks them, and they may gain a field.
+BUILT_BY_PROGRAMS = ("RecordOptions",)
 
 
 def parameters(path, function):
@@ -28,7 +30,9 @@ def members(path, value):
         yield from parameters(path, value)
     if not inspect.isclass(value):
         return
-    if hasattr(value, "_fields"):
+    if value.__name__ in BUILT_BY_PROGRAMS:
+        yield from parameters(path, value)
+    elif hasattr(value, "_fields"):
         yield f"{path} unpacks to {value._fields}"
     if issubclass(value, Exception):
         yield from (f"{path} is caught as {base.__name__}" for base in value.__mro__)
