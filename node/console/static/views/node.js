@@ -132,7 +132,10 @@ function operationNotice(operation) {
   const waits = progress.startsWith("waits");
   const text = waits ? `${name} ${progress}.` : `${name} is running: ${progress || "starting"}.`;
   const target = href(["operations"], { q: operation.operation_id });
-  return notice(waits ? "warning" : "info", html`${readable(text)} ${link(target, "View operation")}`);
+  return notice(
+    waits ? "warning" : "info",
+    html`${readable(text)} ${link(target, "View operation")}`,
+  );
 }
 
 /** @param {Api.WorkerInfo[]} workers */
