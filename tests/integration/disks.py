@@ -1,8 +1,9 @@
-"""Disks: how much is used, and small ones."""
+"""Disks: how much is used, small ones, and hanging ones."""
 
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -36,3 +37,13 @@ def small_disk(path: Path, *, megabytes: int) -> Iterator[Path]:
         yield path
     finally:
         subprocess.run(["umount", str(path)], check=True)
+
+
+def hang_while_present(node, flag):
+    """Makes the node's flushes wait for as long as the file `flag` exists."""
+    if not shutil.which("cc"):
+        pytest.skip("needs a C compiler")
+    library = flag.with_name("hanging_flush.so")
+    source = Path(__file__).with_name("hanging_flush.c")
+    subprocess.run(["cc", "-shared", "-fPIC", source, "-o", library], check=True)
+    node.environment |= {"LD_PRELOAD": str(library), "HANG_WHILE_PRESENT": str(flag)}

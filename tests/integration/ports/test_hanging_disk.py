@@ -1,10 +1,7 @@
 """A node whose disk hangs sends the clients of every port elsewhere, and returns by itself."""
 
 import asyncio
-import shutil
-import subprocess
 from contextlib import AsyncExitStack, suppress
-from pathlib import Path
 from uuid import uuid4
 
 import pytest
@@ -12,22 +9,13 @@ import pytest
 from node.cli.nodes.cluster import problems_of, warnings_of
 from node.local_cluster import LocalCluster
 from quorumq import connect
+from tests.integration.disks import hang_while_present
 from tests.integration.load import WITHIN_S
 from tests.integration.metrics import get
 from tests.integration.ports.clients import Retried, Site
 from tests.integration.ports.table import Table
 
 pytestmark = pytest.mark.longer
-
-
-def hang_while_present(node, flag):
-    """Makes the node's flushes wait for as long as the file `flag` exists."""
-    if not shutil.which("cc"):
-        pytest.skip("needs a C compiler")
-    library = flag.with_name("hanging_flush.so")
-    source = Path(__file__).with_name("hanging_flush.c")
-    subprocess.run(["cc", "-shared", "-fPIC", source, "-o", library], check=True)
-    node.environment |= {"LD_PRELOAD": str(library), "HANG_WHILE_PRESENT": str(flag)}
 
 
 async def until(condition):

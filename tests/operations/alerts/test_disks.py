@@ -14,7 +14,7 @@ from node.store.storage import keys
 from node.store.storage.folder import DataFolder, FolderLimits
 from quorumq import connect
 from quorumq.errors import Corrupt
-from tests.integration.disks import small_disk
+from tests.integration.disks import hang_while_present, small_disk
 from tests.integration.watching import in_sync
 from tests.operations.alerts.harness import SOON_DEAD, WITHIN_S, run, scenario, watched
 from tests.simulation.damage import change_checkpoint_version
@@ -70,6 +70,20 @@ async def test_a_disk_hangs_for_a_while(tmp_path):
             await alerts.until_firing("DiskHangs")
             disk.delay(ms=0)
             await alerts.until_quiet()
+
+
+@scenario(fires=["DiskLagsBehind"], follows=["operations.md#a-slow-or-hanging-disk"])
+async def test_a_node_whose_disk_hangs_returns_by_itself(tmp_path):
+    cluster = LocalCluster()
+    flag = tmp_path / "hangs"
+    hang_while_present(cluster.nodes[3], flag)
+    async with watched(cluster) as alerts, connect(cluster.servers) as client:
+        flag.touch()
+        await client.send("orders", b"meanwhile")
+        await alerts.until_firing("DiskLagsBehind", instance=cluster.nodes[3].metrics_endpoint)
+        flag.unlink()
+        await alerts.until_quiet()
+        await run(cluster, "cluster health")
 
 
 @pytest.mark.parametrize("nodes", [1, 3], ids=["salvaged", "copied anew"])
