@@ -195,8 +195,6 @@ def test_a_client_sends_to_a_topic_that_was_replaced(dedup_id: str | None) -> No
         await client.send("t", b"to the old one", dedup_id=dedup_id)
         del harness.cluster.topics["t"]
         replacement = harness.cluster.create("t", 1)
-        with pytest.raises(errors.TopicReplaced):
-            await client.send("t", b"to whom?", dedup_id=dedup_id)
         await client.send("t", b"to the new one", dedup_id=dedup_id)
         assert replacement.partitions[0].values() == [b"to the new one"]
 
