@@ -56,7 +56,9 @@ class FaultLog:
             self.fired.add(name)
 
     def _follow_periods(self, event: HistoryEvent) -> None:
-        name, kind, value = event["f"], event["type"], event["value"]
+        name = event["f"]
+        kind = event["type"]
+        value = event["value"]
         if name == "node-ended":
             for period in chain(*self._active.values()):
                 period.ended_nodes.add(value["node"])

@@ -4,7 +4,9 @@ import pytest
 
 from quorumq import QuorumqError, connect
 
-EXCHANGE, WIDE, NARROW = "refusals", "refusals.wide", "refusals.narrow"
+EXCHANGE = "refusals"
+WIDE = "refusals.wide"
+NARROW = "refusals.narrow"
 LARGE = bytes(2_000)
 
 
