@@ -122,3 +122,4 @@ TRANSACTION_INPUTS: Final = 30  # A coordinator knows where its transaction cons
 UNSEEN_RECORDS: Final = 30  # A queue that counts every delivery can have suspects too.
 KEPT_LETTERS: Final = 30  # A queue keeps the dead letters that have nowhere to go.
 KEY_HASHES: Final = 30  # A topic names the hash of its keys, and a change raises its epoch.
+DELIVERY_CONTROLS: Final = 30  # A queue can be paused, and its deliveries limited to a rate.

@@ -2239,6 +2239,10 @@ type SubscriptionConfig struct {
 	Policy               *QueueConfig           `protobuf:"bytes,20,opt,name=policy,proto3,oneof" json:"policy,omitempty"`
 	MessageGroups        *bool                  `protobuf:"varint,21,opt,name=message_groups,json=messageGroups,proto3,oneof" json:"message_groups,omitempty"`
 	Selector             *string                `protobuf:"bytes,22,opt,name=selector,proto3,oneof" json:"selector,omitempty"`
+	Paused               *bool                  `protobuf:"varint,23,opt,name=paused,proto3,oneof" json:"paused,omitempty"`
+	PausedUntilMs        *int64                 `protobuf:"varint,24,opt,name=paused_until_ms,json=pausedUntilMs,proto3,oneof" json:"paused_until_ms,omitempty"`
+	RateLimit            *uint32                `protobuf:"varint,25,opt,name=rate_limit,json=rateLimit,proto3,oneof" json:"rate_limit,omitempty"`
+	RatePeriodMs         *int64                 `protobuf:"varint,26,opt,name=rate_period_ms,json=ratePeriodMs,proto3,oneof" json:"rate_period_ms,omitempty"`
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
 }
@@ -2427,6 +2431,34 @@ func (x *SubscriptionConfig) GetSelector() string {
 	return ""
 }
 
+func (x *SubscriptionConfig) GetPaused() bool {
+	if x != nil && x.Paused != nil {
+		return *x.Paused
+	}
+	return false
+}
+
+func (x *SubscriptionConfig) GetPausedUntilMs() int64 {
+	if x != nil && x.PausedUntilMs != nil {
+		return *x.PausedUntilMs
+	}
+	return 0
+}
+
+func (x *SubscriptionConfig) GetRateLimit() uint32 {
+	if x != nil && x.RateLimit != nil {
+		return *x.RateLimit
+	}
+	return 0
+}
+
+func (x *SubscriptionConfig) GetRatePeriodMs() int64 {
+	if x != nil && x.RatePeriodMs != nil {
+		return *x.RatePeriodMs
+	}
+	return 0
+}
+
 type SubscriptionInfo struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Name           string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -2435,6 +2467,7 @@ type SubscriptionInfo struct {
 	TopicId        string                 `protobuf:"bytes,4,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
 	Config         *SubscriptionConfig    `protobuf:"bytes,5,opt,name=config,proto3" json:"config,omitempty"`
 	CreatedAtMs    int64                  `protobuf:"varint,6,opt,name=created_at_ms,json=createdAtMs,proto3" json:"created_at_ms,omitempty"`
+	Controls       *DeliveryControls      `protobuf:"bytes,7,opt,name=controls,proto3,oneof" json:"controls,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -2509,6 +2542,13 @@ func (x *SubscriptionInfo) GetCreatedAtMs() int64 {
 		return x.CreatedAtMs
 	}
 	return 0
+}
+
+func (x *SubscriptionInfo) GetControls() *DeliveryControls {
+	if x != nil {
+		return x.Controls
+	}
+	return nil
 }
 
 type CreateSubscriptionRequest struct {
@@ -12677,7 +12717,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"_namespace\"k\n" +
 	"\x12ListTopicsResponse\x12-\n" +
 	"\x06topics\x18\x01 \x03(\v2\x15.quorumq.v1.TopicInfoR\x06topics\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xc1\v\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x9b\r\n" +
 	"\x12SubscriptionConfig\x125\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1c.quorumq.v1.SubscriptionKindH\x00R\x04kind\x88\x01\x01\x12\x1e\n" +
 	"\blease_ms\x18\x02 \x01(\x03H\x01R\aleaseMs\x88\x01\x01\x123\n" +
@@ -12702,7 +12742,12 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\bdeclared\x18\x13 \x01(\v2\x17.quorumq.v1.QueueConfigH\x12R\bdeclared\x88\x01\x01\x124\n" +
 	"\x06policy\x18\x14 \x01(\v2\x17.quorumq.v1.QueueConfigH\x13R\x06policy\x88\x01\x01\x12*\n" +
 	"\x0emessage_groups\x18\x15 \x01(\bH\x14R\rmessageGroups\x88\x01\x01\x12\x1f\n" +
-	"\bselector\x18\x16 \x01(\tH\x15R\bselector\x88\x01\x01B\a\n" +
+	"\bselector\x18\x16 \x01(\tH\x15R\bselector\x88\x01\x01\x12\x1b\n" +
+	"\x06paused\x18\x17 \x01(\bH\x16R\x06paused\x88\x01\x01\x12+\n" +
+	"\x0fpaused_until_ms\x18\x18 \x01(\x03H\x17R\rpausedUntilMs\x88\x01\x01\x12\"\n" +
+	"\n" +
+	"rate_limit\x18\x19 \x01(\rH\x18R\trateLimit\x88\x01\x01\x12)\n" +
+	"\x0erate_period_ms\x18\x1a \x01(\x03H\x19R\fratePeriodMs\x88\x01\x01B\a\n" +
 	"\x05_kindB\v\n" +
 	"\t_lease_msB\x16\n" +
 	"\x14_failed_attempts_maxB\x11\n" +
@@ -12724,14 +12769,20 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\t_declaredB\t\n" +
 	"\a_policyB\x11\n" +
 	"\x0f_message_groupsB\v\n" +
-	"\t_selector\"\xdc\x01\n" +
+	"\t_selectorB\t\n" +
+	"\a_pausedB\x12\n" +
+	"\x10_paused_until_msB\r\n" +
+	"\v_rate_limitB\x11\n" +
+	"\x0f_rate_period_ms\"\xa8\x02\n" +
 	"\x10SubscriptionInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12'\n" +
 	"\x0fsubscription_id\x18\x02 \x01(\tR\x0esubscriptionId\x12\x14\n" +
 	"\x05topic\x18\x03 \x01(\tR\x05topic\x12\x19\n" +
 	"\btopic_id\x18\x04 \x01(\tR\atopicId\x126\n" +
 	"\x06config\x18\x05 \x01(\v2\x1e.quorumq.v1.SubscriptionConfigR\x06config\x12\"\n" +
-	"\rcreated_at_ms\x18\x06 \x01(\x03R\vcreatedAtMs\"\xbd\x01\n" +
+	"\rcreated_at_ms\x18\x06 \x01(\x03R\vcreatedAtMs\x12=\n" +
+	"\bcontrols\x18\a \x01(\v2\x1c.quorumq.v1.DeliveryControlsH\x00R\bcontrols\x88\x01\x01B\v\n" +
+	"\t_controls\"\xbd\x01\n" +
 	"\x19CreateSubscriptionRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x126\n" +
@@ -14114,28 +14165,29 @@ var file_quorumq_v1_admin_proto_goTypes = []any{
 	(*Error)(nil),                         // 169: quorumq.v1.Error
 	(ListOrder)(0),                        // 170: quorumq.v1.ListOrder
 	(*QueueConfig)(nil),                   // 171: quorumq.v1.QueueConfig
-	(*StartPosition)(nil),                 // 172: quorumq.v1.StartPosition
-	(*MessageAccount)(nil),                // 173: quorumq.v1.MessageAccount
-	(*PartitionGrowth)(nil),               // 174: quorumq.v1.PartitionGrowth
-	(TimeBy)(0),                           // 175: quorumq.v1.TimeBy
-	(*Record)(nil),                        // 176: quorumq.v1.Record
-	(*DeliveryRange)(nil),                 // 177: quorumq.v1.DeliveryRange
-	(*PartitionPosition)(nil),             // 178: quorumq.v1.PartitionPosition
-	(SettlementOutcome)(0),                // 179: quorumq.v1.SettlementOutcome
-	(Feature)(0),                          // 180: quorumq.v1.Feature
-	(Codec)(0),                            // 181: quorumq.v1.Codec
-	(*Limit)(nil),                         // 182: quorumq.v1.Limit
-	(RemovalCause)(0),                     // 183: quorumq.v1.RemovalCause
-	(*ListConnectionsRequest)(nil),        // 184: quorumq.v1.ListConnectionsRequest
-	(*ListConsumersRequest)(nil),          // 185: quorumq.v1.ListConsumersRequest
-	(*DescribeConnectionRequest)(nil),     // 186: quorumq.v1.DescribeConnectionRequest
-	(*CloseConnectionRequest)(nil),        // 187: quorumq.v1.CloseConnectionRequest
-	(*ListEventsRequest)(nil),             // 188: quorumq.v1.ListEventsRequest
-	(*ListConnectionsResponse)(nil),       // 189: quorumq.v1.ListConnectionsResponse
-	(*ListConsumersResponse)(nil),         // 190: quorumq.v1.ListConsumersResponse
-	(*DescribeConnectionResponse)(nil),    // 191: quorumq.v1.DescribeConnectionResponse
-	(*CloseConnectionResponse)(nil),       // 192: quorumq.v1.CloseConnectionResponse
-	(*ListEventsResponse)(nil),            // 193: quorumq.v1.ListEventsResponse
+	(*DeliveryControls)(nil),              // 172: quorumq.v1.DeliveryControls
+	(*StartPosition)(nil),                 // 173: quorumq.v1.StartPosition
+	(*MessageAccount)(nil),                // 174: quorumq.v1.MessageAccount
+	(*PartitionGrowth)(nil),               // 175: quorumq.v1.PartitionGrowth
+	(TimeBy)(0),                           // 176: quorumq.v1.TimeBy
+	(*Record)(nil),                        // 177: quorumq.v1.Record
+	(*DeliveryRange)(nil),                 // 178: quorumq.v1.DeliveryRange
+	(*PartitionPosition)(nil),             // 179: quorumq.v1.PartitionPosition
+	(SettlementOutcome)(0),                // 180: quorumq.v1.SettlementOutcome
+	(Feature)(0),                          // 181: quorumq.v1.Feature
+	(Codec)(0),                            // 182: quorumq.v1.Codec
+	(*Limit)(nil),                         // 183: quorumq.v1.Limit
+	(RemovalCause)(0),                     // 184: quorumq.v1.RemovalCause
+	(*ListConnectionsRequest)(nil),        // 185: quorumq.v1.ListConnectionsRequest
+	(*ListConsumersRequest)(nil),          // 186: quorumq.v1.ListConsumersRequest
+	(*DescribeConnectionRequest)(nil),     // 187: quorumq.v1.DescribeConnectionRequest
+	(*CloseConnectionRequest)(nil),        // 188: quorumq.v1.CloseConnectionRequest
+	(*ListEventsRequest)(nil),             // 189: quorumq.v1.ListEventsRequest
+	(*ListConnectionsResponse)(nil),       // 190: quorumq.v1.ListConnectionsResponse
+	(*ListConsumersResponse)(nil),         // 191: quorumq.v1.ListConsumersResponse
+	(*DescribeConnectionResponse)(nil),    // 192: quorumq.v1.DescribeConnectionResponse
+	(*CloseConnectionResponse)(nil),       // 193: quorumq.v1.CloseConnectionResponse
+	(*ListEventsResponse)(nil),            // 194: quorumq.v1.ListEventsResponse
 }
 var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	0,   // 0: quorumq.v1.TopicConfig.dedup_overflow:type_name -> quorumq.v1.DedupOverflow
@@ -14161,247 +14213,248 @@ var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	171, // 20: quorumq.v1.SubscriptionConfig.declared:type_name -> quorumq.v1.QueueConfig
 	171, // 21: quorumq.v1.SubscriptionConfig.policy:type_name -> quorumq.v1.QueueConfig
 	30,  // 22: quorumq.v1.SubscriptionInfo.config:type_name -> quorumq.v1.SubscriptionConfig
-	30,  // 23: quorumq.v1.CreateSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
-	172, // 24: quorumq.v1.CreateSubscriptionRequest.start:type_name -> quorumq.v1.StartPosition
-	31,  // 25: quorumq.v1.CreateSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
-	30,  // 26: quorumq.v1.AlterSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
-	167, // 27: quorumq.v1.AlterSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
-	31,  // 28: quorumq.v1.AlterSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
-	169, // 29: quorumq.v1.SubscriptionPartition.error:type_name -> quorumq.v1.Error
-	26,  // 30: quorumq.v1.SubscriptionPartition.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
-	173, // 31: quorumq.v1.SubscriptionPartition.account:type_name -> quorumq.v1.MessageAccount
-	31,  // 32: quorumq.v1.DescribeSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
-	39,  // 33: quorumq.v1.DescribeSubscriptionResponse.partitions:type_name -> quorumq.v1.SubscriptionPartition
-	173, // 34: quorumq.v1.DescribeSubscriptionResponse.account:type_name -> quorumq.v1.MessageAccount
-	170, // 35: quorumq.v1.ListSubscriptionsRequest.order:type_name -> quorumq.v1.ListOrder
-	31,  // 36: quorumq.v1.ListSubscriptionsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionInfo
-	45,  // 37: quorumq.v1.ConsumerGroupMember.assignment:type_name -> quorumq.v1.ConsumerGroupAssignment
-	39,  // 38: quorumq.v1.ConsumerGroupTopic.partitions:type_name -> quorumq.v1.SubscriptionPartition
-	169, // 39: quorumq.v1.ConsumerGroupTopic.error:type_name -> quorumq.v1.Error
-	43,  // 40: quorumq.v1.ListConsumerGroupsResponse.groups:type_name -> quorumq.v1.ConsumerGroupInfo
-	43,  // 41: quorumq.v1.DescribeConsumerGroupResponse.group:type_name -> quorumq.v1.ConsumerGroupInfo
-	44,  // 42: quorumq.v1.DescribeConsumerGroupResponse.members:type_name -> quorumq.v1.ConsumerGroupMember
-	46,  // 43: quorumq.v1.DescribeConsumerGroupResponse.topics:type_name -> quorumq.v1.ConsumerGroupTopic
-	1,   // 44: quorumq.v1.GetMetadataRequest.source_key_hash:type_name -> quorumq.v1.KeyHash
-	168, // 45: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
-	55,  // 46: quorumq.v1.TopicMetadata.partitions:type_name -> quorumq.v1.PartitionMetadata
-	169, // 47: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
-	174, // 48: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
-	1,   // 49: quorumq.v1.TopicMetadata.key_hash:type_name -> quorumq.v1.KeyHash
-	54,  // 50: quorumq.v1.GetMetadataResponse.nodes:type_name -> quorumq.v1.NodeEndpoint
-	56,  // 51: quorumq.v1.GetMetadataResponse.topics:type_name -> quorumq.v1.TopicMetadata
-	168, // 52: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
-	172, // 53: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
-	58,  // 54: quorumq.v1.ListOffsetsRequest.queries:type_name -> quorumq.v1.OffsetQuery
-	175, // 55: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
-	169, // 56: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
-	60,  // 57: quorumq.v1.ListOffsetsResponse.results:type_name -> quorumq.v1.OffsetResult
-	176, // 58: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
-	64,  // 59: quorumq.v1.DeleteRecordsRequest.before:type_name -> quorumq.v1.PartitionOffset
-	64,  // 60: quorumq.v1.DeleteRecordsResponse.earliest:type_name -> quorumq.v1.PartitionOffset
-	68,  // 61: quorumq.v1.ListProducersResponse.producers:type_name -> quorumq.v1.ProducerInfo
-	177, // 62: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
-	71,  // 63: quorumq.v1.ListLeasesResponse.leases:type_name -> quorumq.v1.LeaseInfo
-	73,  // 64: quorumq.v1.ReleaseLeasesRequest.leases:type_name -> quorumq.v1.LeaseToRelease
-	77,  // 65: quorumq.v1.ListSessionsResponse.sessions:type_name -> quorumq.v1.SessionInfo
-	172, // 66: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
-	172, // 67: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
-	81,  // 68: quorumq.v1.SeekRequest.partitions:type_name -> quorumq.v1.SeekPartition
-	178, // 69: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
-	5,   // 70: quorumq.v1.BrowseRecordsRequest.states:type_name -> quorumq.v1.RecordState
-	172, // 71: quorumq.v1.BrowseRecordsRequest.start:type_name -> quorumq.v1.StartPosition
-	5,   // 72: quorumq.v1.BrowsedRecord.state:type_name -> quorumq.v1.RecordState
-	176, // 73: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
-	87,  // 74: quorumq.v1.BrowseRecordsResponse.records:type_name -> quorumq.v1.BrowsedRecord
-	89,  // 75: quorumq.v1.CancelRecordsRequest.records:type_name -> quorumq.v1.RecordToCancel
-	179, // 76: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
-	91,  // 77: quorumq.v1.CancelRecordsResponse.results:type_name -> quorumq.v1.CancelResult
-	94,  // 78: quorumq.v1.RedriveRequest.selection:type_name -> quorumq.v1.RedriveSelection
-	64,  // 79: quorumq.v1.RedriveSelection.records:type_name -> quorumq.v1.PartitionOffset
-	127, // 80: quorumq.v1.RedriveResponse.operation:type_name -> quorumq.v1.Operation
-	7,   // 81: quorumq.v1.Problem.severity:type_name -> quorumq.v1.ProblemSeverity
-	6,   // 82: quorumq.v1.NodeInfo.state:type_name -> quorumq.v1.NodeState
-	162, // 83: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
-	111, // 84: quorumq.v1.NodeInfo.workers:type_name -> quorumq.v1.WorkerInfo
-	101, // 85: quorumq.v1.NodeInfo.set_aside:type_name -> quorumq.v1.SetAsideDirectory
-	100, // 86: quorumq.v1.NodeInfo.encryption:type_name -> quorumq.v1.EncryptionInfo
-	106, // 87: quorumq.v1.NodeInfo.transfers:type_name -> quorumq.v1.NodeTransfers
-	99,  // 88: quorumq.v1.NodeInfo.exposure:type_name -> quorumq.v1.PortExposure
-	101, // 89: quorumq.v1.DeleteSetAsideResponse.deleted:type_name -> quorumq.v1.SetAsideDirectory
-	8,   // 90: quorumq.v1.TransferInfo.kind:type_name -> quorumq.v1.TransferKind
-	104, // 91: quorumq.v1.TransferInfo.progress:type_name -> quorumq.v1.TransferProgress
-	104, // 92: quorumq.v1.NodeTransfers.catch_ups:type_name -> quorumq.v1.TransferProgress
-	104, // 93: quorumq.v1.NodeTransfers.uploads:type_name -> quorumq.v1.TransferProgress
-	105, // 94: quorumq.v1.NodeTransfers.running:type_name -> quorumq.v1.TransferInfo
-	104, // 95: quorumq.v1.NodeTransfers.pending_moves:type_name -> quorumq.v1.TransferProgress
-	104, // 96: quorumq.v1.NodeTransfers.awaiting_space:type_name -> quorumq.v1.TransferProgress
-	6,   // 97: quorumq.v1.WorkerInfo.state:type_name -> quorumq.v1.NodeState
-	180, // 98: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
-	168, // 99: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
-	98,  // 100: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
-	113, // 101: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
-	112, // 102: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
-	181, // 103: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
-	182, // 104: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
-	104, // 105: quorumq.v1.GetClusterResponse.catch_ups:type_name -> quorumq.v1.TransferProgress
-	97,  // 106: quorumq.v1.GetClusterResponse.problems:type_name -> quorumq.v1.Problem
-	127, // 107: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
-	127, // 108: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
-	127, // 109: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
-	127, // 110: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
-	168, // 111: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
-	168, // 112: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
-	9,   // 113: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
-	10,  // 114: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
-	169, // 115: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
-	127, // 116: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
-	127, // 117: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
-	127, // 118: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
-	169, // 119: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
-	64,  // 120: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
-	136, // 121: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
-	134, // 122: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	138, // 123: quorumq.v1.SummarizeDeadLettersResponse.letters:type_name -> quorumq.v1.ListedDeadLetter
-	141, // 124: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
-	141, // 125: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
-	134, // 126: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	11,  // 127: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
-	176, // 128: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
-	142, // 129: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
-	143, // 130: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
-	144, // 131: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
-	145, // 132: quorumq.v1.RecordTrace.waits:type_name -> quorumq.v1.TraceWait
-	12,  // 133: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
-	4,   // 134: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
-	149, // 135: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
-	14,  // 136: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
-	64,  // 137: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
-	13,  // 138: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
-	145, // 139: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
-	183, // 140: quorumq.v1.DeliveryTrace.removal_cause:type_name -> quorumq.v1.RemovalCause
-	147, // 141: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
-	146, // 142: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
-	148, // 143: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
-	163, // 144: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
-	164, // 145: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
-	151, // 146: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
-	151, // 147: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
-	151, // 148: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
-	153, // 149: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
-	165, // 150: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
-	166, // 151: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
-	26,  // 152: quorumq.v1.TopicStatistics.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
-	4,   // 153: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
-	152, // 154: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
-	154, // 155: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
-	155, // 156: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
-	156, // 157: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
-	157, // 158: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
-	97,  // 159: quorumq.v1.GetStatisticsResponse.problems:type_name -> quorumq.v1.Problem
-	161, // 160: quorumq.v1.GetStatisticsHistoryResponse.series:type_name -> quorumq.v1.StatisticsSeries
-	17,  // 161: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
-	19,  // 162: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
-	21,  // 163: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
-	23,  // 164: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
-	28,  // 165: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
-	32,  // 166: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
-	34,  // 167: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
-	36,  // 168: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
-	38,  // 169: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
-	41,  // 170: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
-	47,  // 171: quorumq.v1.AdminService.ListConsumerGroups:input_type -> quorumq.v1.ListConsumerGroupsRequest
-	51,  // 172: quorumq.v1.AdminService.DescribeConsumerGroup:input_type -> quorumq.v1.DescribeConsumerGroupRequest
-	49,  // 173: quorumq.v1.AdminService.DeleteConsumerGroup:input_type -> quorumq.v1.DeleteConsumerGroupRequest
-	53,  // 174: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
-	59,  // 175: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
-	62,  // 176: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
-	65,  // 177: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
-	67,  // 178: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
-	70,  // 179: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
-	74,  // 180: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
-	76,  // 181: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
-	79,  // 182: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
-	82,  // 183: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
-	84,  // 184: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
-	86,  // 185: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
-	90,  // 186: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
-	93,  // 187: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
-	135, // 188: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
-	139, // 189: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
-	150, // 190: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
-	159, // 191: quorumq.v1.AdminService.GetStatisticsHistory:input_type -> quorumq.v1.GetStatisticsHistoryRequest
-	184, // 192: quorumq.v1.AdminService.ListConnections:input_type -> quorumq.v1.ListConnectionsRequest
-	185, // 193: quorumq.v1.AdminService.ListConsumers:input_type -> quorumq.v1.ListConsumersRequest
-	186, // 194: quorumq.v1.AdminService.DescribeConnection:input_type -> quorumq.v1.DescribeConnectionRequest
-	187, // 195: quorumq.v1.AdminService.CloseConnection:input_type -> quorumq.v1.CloseConnectionRequest
-	96,  // 196: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
-	115, // 197: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
-	117, // 198: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
-	119, // 199: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
-	121, // 200: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
-	123, // 201: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
-	125, // 202: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
-	102, // 203: quorumq.v1.AdminService.DeleteSetAside:input_type -> quorumq.v1.DeleteSetAsideRequest
-	107, // 204: quorumq.v1.AdminService.SetTransferLimit:input_type -> quorumq.v1.SetTransferLimitRequest
-	109, // 205: quorumq.v1.AdminService.OwnRemoteStore:input_type -> quorumq.v1.OwnRemoteStoreRequest
-	128, // 206: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
-	130, // 207: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
-	132, // 208: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
-	188, // 209: quorumq.v1.AdminService.ListEvents:input_type -> quorumq.v1.ListEventsRequest
-	18,  // 210: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
-	20,  // 211: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
-	22,  // 212: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
-	27,  // 213: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
-	29,  // 214: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
-	33,  // 215: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
-	35,  // 216: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
-	37,  // 217: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
-	40,  // 218: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
-	42,  // 219: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
-	48,  // 220: quorumq.v1.AdminService.ListConsumerGroups:output_type -> quorumq.v1.ListConsumerGroupsResponse
-	52,  // 221: quorumq.v1.AdminService.DescribeConsumerGroup:output_type -> quorumq.v1.DescribeConsumerGroupResponse
-	50,  // 222: quorumq.v1.AdminService.DeleteConsumerGroup:output_type -> quorumq.v1.DeleteConsumerGroupResponse
-	57,  // 223: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
-	61,  // 224: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
-	63,  // 225: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
-	66,  // 226: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
-	69,  // 227: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
-	72,  // 228: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
-	75,  // 229: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
-	78,  // 230: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
-	80,  // 231: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
-	83,  // 232: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
-	85,  // 233: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
-	88,  // 234: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
-	92,  // 235: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
-	95,  // 236: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
-	137, // 237: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
-	140, // 238: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
-	158, // 239: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
-	160, // 240: quorumq.v1.AdminService.GetStatisticsHistory:output_type -> quorumq.v1.GetStatisticsHistoryResponse
-	189, // 241: quorumq.v1.AdminService.ListConnections:output_type -> quorumq.v1.ListConnectionsResponse
-	190, // 242: quorumq.v1.AdminService.ListConsumers:output_type -> quorumq.v1.ListConsumersResponse
-	191, // 243: quorumq.v1.AdminService.DescribeConnection:output_type -> quorumq.v1.DescribeConnectionResponse
-	192, // 244: quorumq.v1.AdminService.CloseConnection:output_type -> quorumq.v1.CloseConnectionResponse
-	114, // 245: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
-	116, // 246: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
-	118, // 247: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
-	120, // 248: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
-	122, // 249: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
-	124, // 250: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
-	126, // 251: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
-	103, // 252: quorumq.v1.AdminService.DeleteSetAside:output_type -> quorumq.v1.DeleteSetAsideResponse
-	108, // 253: quorumq.v1.AdminService.SetTransferLimit:output_type -> quorumq.v1.SetTransferLimitResponse
-	110, // 254: quorumq.v1.AdminService.OwnRemoteStore:output_type -> quorumq.v1.OwnRemoteStoreResponse
-	129, // 255: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
-	131, // 256: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
-	133, // 257: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
-	193, // 258: quorumq.v1.AdminService.ListEvents:output_type -> quorumq.v1.ListEventsResponse
-	210, // [210:259] is the sub-list for method output_type
-	161, // [161:210] is the sub-list for method input_type
-	161, // [161:161] is the sub-list for extension type_name
-	161, // [161:161] is the sub-list for extension extendee
-	0,   // [0:161] is the sub-list for field type_name
+	172, // 23: quorumq.v1.SubscriptionInfo.controls:type_name -> quorumq.v1.DeliveryControls
+	30,  // 24: quorumq.v1.CreateSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
+	173, // 25: quorumq.v1.CreateSubscriptionRequest.start:type_name -> quorumq.v1.StartPosition
+	31,  // 26: quorumq.v1.CreateSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
+	30,  // 27: quorumq.v1.AlterSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
+	167, // 28: quorumq.v1.AlterSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
+	31,  // 29: quorumq.v1.AlterSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
+	169, // 30: quorumq.v1.SubscriptionPartition.error:type_name -> quorumq.v1.Error
+	26,  // 31: quorumq.v1.SubscriptionPartition.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
+	174, // 32: quorumq.v1.SubscriptionPartition.account:type_name -> quorumq.v1.MessageAccount
+	31,  // 33: quorumq.v1.DescribeSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
+	39,  // 34: quorumq.v1.DescribeSubscriptionResponse.partitions:type_name -> quorumq.v1.SubscriptionPartition
+	174, // 35: quorumq.v1.DescribeSubscriptionResponse.account:type_name -> quorumq.v1.MessageAccount
+	170, // 36: quorumq.v1.ListSubscriptionsRequest.order:type_name -> quorumq.v1.ListOrder
+	31,  // 37: quorumq.v1.ListSubscriptionsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionInfo
+	45,  // 38: quorumq.v1.ConsumerGroupMember.assignment:type_name -> quorumq.v1.ConsumerGroupAssignment
+	39,  // 39: quorumq.v1.ConsumerGroupTopic.partitions:type_name -> quorumq.v1.SubscriptionPartition
+	169, // 40: quorumq.v1.ConsumerGroupTopic.error:type_name -> quorumq.v1.Error
+	43,  // 41: quorumq.v1.ListConsumerGroupsResponse.groups:type_name -> quorumq.v1.ConsumerGroupInfo
+	43,  // 42: quorumq.v1.DescribeConsumerGroupResponse.group:type_name -> quorumq.v1.ConsumerGroupInfo
+	44,  // 43: quorumq.v1.DescribeConsumerGroupResponse.members:type_name -> quorumq.v1.ConsumerGroupMember
+	46,  // 44: quorumq.v1.DescribeConsumerGroupResponse.topics:type_name -> quorumq.v1.ConsumerGroupTopic
+	1,   // 45: quorumq.v1.GetMetadataRequest.source_key_hash:type_name -> quorumq.v1.KeyHash
+	168, // 46: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
+	55,  // 47: quorumq.v1.TopicMetadata.partitions:type_name -> quorumq.v1.PartitionMetadata
+	169, // 48: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
+	175, // 49: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
+	1,   // 50: quorumq.v1.TopicMetadata.key_hash:type_name -> quorumq.v1.KeyHash
+	54,  // 51: quorumq.v1.GetMetadataResponse.nodes:type_name -> quorumq.v1.NodeEndpoint
+	56,  // 52: quorumq.v1.GetMetadataResponse.topics:type_name -> quorumq.v1.TopicMetadata
+	168, // 53: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
+	173, // 54: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
+	58,  // 55: quorumq.v1.ListOffsetsRequest.queries:type_name -> quorumq.v1.OffsetQuery
+	176, // 56: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
+	169, // 57: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
+	60,  // 58: quorumq.v1.ListOffsetsResponse.results:type_name -> quorumq.v1.OffsetResult
+	177, // 59: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
+	64,  // 60: quorumq.v1.DeleteRecordsRequest.before:type_name -> quorumq.v1.PartitionOffset
+	64,  // 61: quorumq.v1.DeleteRecordsResponse.earliest:type_name -> quorumq.v1.PartitionOffset
+	68,  // 62: quorumq.v1.ListProducersResponse.producers:type_name -> quorumq.v1.ProducerInfo
+	178, // 63: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
+	71,  // 64: quorumq.v1.ListLeasesResponse.leases:type_name -> quorumq.v1.LeaseInfo
+	73,  // 65: quorumq.v1.ReleaseLeasesRequest.leases:type_name -> quorumq.v1.LeaseToRelease
+	77,  // 66: quorumq.v1.ListSessionsResponse.sessions:type_name -> quorumq.v1.SessionInfo
+	173, // 67: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
+	173, // 68: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
+	81,  // 69: quorumq.v1.SeekRequest.partitions:type_name -> quorumq.v1.SeekPartition
+	179, // 70: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
+	5,   // 71: quorumq.v1.BrowseRecordsRequest.states:type_name -> quorumq.v1.RecordState
+	173, // 72: quorumq.v1.BrowseRecordsRequest.start:type_name -> quorumq.v1.StartPosition
+	5,   // 73: quorumq.v1.BrowsedRecord.state:type_name -> quorumq.v1.RecordState
+	177, // 74: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
+	87,  // 75: quorumq.v1.BrowseRecordsResponse.records:type_name -> quorumq.v1.BrowsedRecord
+	89,  // 76: quorumq.v1.CancelRecordsRequest.records:type_name -> quorumq.v1.RecordToCancel
+	180, // 77: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
+	91,  // 78: quorumq.v1.CancelRecordsResponse.results:type_name -> quorumq.v1.CancelResult
+	94,  // 79: quorumq.v1.RedriveRequest.selection:type_name -> quorumq.v1.RedriveSelection
+	64,  // 80: quorumq.v1.RedriveSelection.records:type_name -> quorumq.v1.PartitionOffset
+	127, // 81: quorumq.v1.RedriveResponse.operation:type_name -> quorumq.v1.Operation
+	7,   // 82: quorumq.v1.Problem.severity:type_name -> quorumq.v1.ProblemSeverity
+	6,   // 83: quorumq.v1.NodeInfo.state:type_name -> quorumq.v1.NodeState
+	162, // 84: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
+	111, // 85: quorumq.v1.NodeInfo.workers:type_name -> quorumq.v1.WorkerInfo
+	101, // 86: quorumq.v1.NodeInfo.set_aside:type_name -> quorumq.v1.SetAsideDirectory
+	100, // 87: quorumq.v1.NodeInfo.encryption:type_name -> quorumq.v1.EncryptionInfo
+	106, // 88: quorumq.v1.NodeInfo.transfers:type_name -> quorumq.v1.NodeTransfers
+	99,  // 89: quorumq.v1.NodeInfo.exposure:type_name -> quorumq.v1.PortExposure
+	101, // 90: quorumq.v1.DeleteSetAsideResponse.deleted:type_name -> quorumq.v1.SetAsideDirectory
+	8,   // 91: quorumq.v1.TransferInfo.kind:type_name -> quorumq.v1.TransferKind
+	104, // 92: quorumq.v1.TransferInfo.progress:type_name -> quorumq.v1.TransferProgress
+	104, // 93: quorumq.v1.NodeTransfers.catch_ups:type_name -> quorumq.v1.TransferProgress
+	104, // 94: quorumq.v1.NodeTransfers.uploads:type_name -> quorumq.v1.TransferProgress
+	105, // 95: quorumq.v1.NodeTransfers.running:type_name -> quorumq.v1.TransferInfo
+	104, // 96: quorumq.v1.NodeTransfers.pending_moves:type_name -> quorumq.v1.TransferProgress
+	104, // 97: quorumq.v1.NodeTransfers.awaiting_space:type_name -> quorumq.v1.TransferProgress
+	6,   // 98: quorumq.v1.WorkerInfo.state:type_name -> quorumq.v1.NodeState
+	181, // 99: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
+	168, // 100: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
+	98,  // 101: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
+	113, // 102: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
+	112, // 103: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
+	182, // 104: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
+	183, // 105: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
+	104, // 106: quorumq.v1.GetClusterResponse.catch_ups:type_name -> quorumq.v1.TransferProgress
+	97,  // 107: quorumq.v1.GetClusterResponse.problems:type_name -> quorumq.v1.Problem
+	127, // 108: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
+	127, // 109: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
+	127, // 110: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
+	127, // 111: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
+	168, // 112: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
+	168, // 113: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
+	9,   // 114: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
+	10,  // 115: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
+	169, // 116: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
+	127, // 117: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
+	127, // 118: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
+	127, // 119: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
+	169, // 120: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
+	64,  // 121: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
+	136, // 122: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
+	134, // 123: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	138, // 124: quorumq.v1.SummarizeDeadLettersResponse.letters:type_name -> quorumq.v1.ListedDeadLetter
+	141, // 125: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
+	141, // 126: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
+	134, // 127: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	11,  // 128: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
+	177, // 129: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
+	142, // 130: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
+	143, // 131: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
+	144, // 132: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
+	145, // 133: quorumq.v1.RecordTrace.waits:type_name -> quorumq.v1.TraceWait
+	12,  // 134: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
+	4,   // 135: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
+	149, // 136: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
+	14,  // 137: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
+	64,  // 138: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
+	13,  // 139: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
+	145, // 140: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
+	184, // 141: quorumq.v1.DeliveryTrace.removal_cause:type_name -> quorumq.v1.RemovalCause
+	147, // 142: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
+	146, // 143: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
+	148, // 144: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
+	163, // 145: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
+	164, // 146: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
+	151, // 147: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
+	151, // 148: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
+	151, // 149: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
+	153, // 150: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
+	165, // 151: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
+	166, // 152: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
+	26,  // 153: quorumq.v1.TopicStatistics.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
+	4,   // 154: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
+	152, // 155: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
+	154, // 156: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
+	155, // 157: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
+	156, // 158: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
+	157, // 159: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
+	97,  // 160: quorumq.v1.GetStatisticsResponse.problems:type_name -> quorumq.v1.Problem
+	161, // 161: quorumq.v1.GetStatisticsHistoryResponse.series:type_name -> quorumq.v1.StatisticsSeries
+	17,  // 162: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
+	19,  // 163: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
+	21,  // 164: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
+	23,  // 165: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
+	28,  // 166: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
+	32,  // 167: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
+	34,  // 168: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
+	36,  // 169: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
+	38,  // 170: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
+	41,  // 171: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
+	47,  // 172: quorumq.v1.AdminService.ListConsumerGroups:input_type -> quorumq.v1.ListConsumerGroupsRequest
+	51,  // 173: quorumq.v1.AdminService.DescribeConsumerGroup:input_type -> quorumq.v1.DescribeConsumerGroupRequest
+	49,  // 174: quorumq.v1.AdminService.DeleteConsumerGroup:input_type -> quorumq.v1.DeleteConsumerGroupRequest
+	53,  // 175: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
+	59,  // 176: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
+	62,  // 177: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
+	65,  // 178: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
+	67,  // 179: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
+	70,  // 180: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
+	74,  // 181: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
+	76,  // 182: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
+	79,  // 183: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
+	82,  // 184: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
+	84,  // 185: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
+	86,  // 186: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
+	90,  // 187: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
+	93,  // 188: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
+	135, // 189: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
+	139, // 190: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
+	150, // 191: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
+	159, // 192: quorumq.v1.AdminService.GetStatisticsHistory:input_type -> quorumq.v1.GetStatisticsHistoryRequest
+	185, // 193: quorumq.v1.AdminService.ListConnections:input_type -> quorumq.v1.ListConnectionsRequest
+	186, // 194: quorumq.v1.AdminService.ListConsumers:input_type -> quorumq.v1.ListConsumersRequest
+	187, // 195: quorumq.v1.AdminService.DescribeConnection:input_type -> quorumq.v1.DescribeConnectionRequest
+	188, // 196: quorumq.v1.AdminService.CloseConnection:input_type -> quorumq.v1.CloseConnectionRequest
+	96,  // 197: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
+	115, // 198: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
+	117, // 199: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
+	119, // 200: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
+	121, // 201: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
+	123, // 202: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
+	125, // 203: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
+	102, // 204: quorumq.v1.AdminService.DeleteSetAside:input_type -> quorumq.v1.DeleteSetAsideRequest
+	107, // 205: quorumq.v1.AdminService.SetTransferLimit:input_type -> quorumq.v1.SetTransferLimitRequest
+	109, // 206: quorumq.v1.AdminService.OwnRemoteStore:input_type -> quorumq.v1.OwnRemoteStoreRequest
+	128, // 207: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
+	130, // 208: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
+	132, // 209: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
+	189, // 210: quorumq.v1.AdminService.ListEvents:input_type -> quorumq.v1.ListEventsRequest
+	18,  // 211: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
+	20,  // 212: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
+	22,  // 213: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
+	27,  // 214: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
+	29,  // 215: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
+	33,  // 216: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
+	35,  // 217: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
+	37,  // 218: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
+	40,  // 219: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
+	42,  // 220: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
+	48,  // 221: quorumq.v1.AdminService.ListConsumerGroups:output_type -> quorumq.v1.ListConsumerGroupsResponse
+	52,  // 222: quorumq.v1.AdminService.DescribeConsumerGroup:output_type -> quorumq.v1.DescribeConsumerGroupResponse
+	50,  // 223: quorumq.v1.AdminService.DeleteConsumerGroup:output_type -> quorumq.v1.DeleteConsumerGroupResponse
+	57,  // 224: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
+	61,  // 225: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
+	63,  // 226: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
+	66,  // 227: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
+	69,  // 228: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
+	72,  // 229: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
+	75,  // 230: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
+	78,  // 231: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
+	80,  // 232: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
+	83,  // 233: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
+	85,  // 234: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
+	88,  // 235: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
+	92,  // 236: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
+	95,  // 237: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
+	137, // 238: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
+	140, // 239: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
+	158, // 240: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
+	160, // 241: quorumq.v1.AdminService.GetStatisticsHistory:output_type -> quorumq.v1.GetStatisticsHistoryResponse
+	190, // 242: quorumq.v1.AdminService.ListConnections:output_type -> quorumq.v1.ListConnectionsResponse
+	191, // 243: quorumq.v1.AdminService.ListConsumers:output_type -> quorumq.v1.ListConsumersResponse
+	192, // 244: quorumq.v1.AdminService.DescribeConnection:output_type -> quorumq.v1.DescribeConnectionResponse
+	193, // 245: quorumq.v1.AdminService.CloseConnection:output_type -> quorumq.v1.CloseConnectionResponse
+	114, // 246: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
+	116, // 247: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
+	118, // 248: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
+	120, // 249: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
+	122, // 250: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
+	124, // 251: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
+	126, // 252: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
+	103, // 253: quorumq.v1.AdminService.DeleteSetAside:output_type -> quorumq.v1.DeleteSetAsideResponse
+	108, // 254: quorumq.v1.AdminService.SetTransferLimit:output_type -> quorumq.v1.SetTransferLimitResponse
+	110, // 255: quorumq.v1.AdminService.OwnRemoteStore:output_type -> quorumq.v1.OwnRemoteStoreResponse
+	129, // 256: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
+	131, // 257: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
+	133, // 258: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
+	194, // 259: quorumq.v1.AdminService.ListEvents:output_type -> quorumq.v1.ListEventsResponse
+	211, // [211:260] is the sub-list for method output_type
+	162, // [162:211] is the sub-list for method input_type
+	162, // [162:162] is the sub-list for extension type_name
+	162, // [162:162] is the sub-list for extension extendee
+	0,   // [0:162] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_admin_proto_init() }
@@ -14425,6 +14478,7 @@ func file_quorumq_v1_admin_proto_init() {
 	file_quorumq_v1_admin_proto_msgTypes[11].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[13].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[15].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[16].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[17].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[19].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[21].OneofWrappers = []any{}

@@ -207,6 +207,10 @@ type PolicySettings struct {
 	LocalRetentionBytes  *uint64                `protobuf:"varint,17,opt,name=local_retention_bytes,json=localRetentionBytes,proto3,oneof" json:"local_retention_bytes,omitempty"`
 	LocalRetentionMs     *int64                 `protobuf:"varint,18,opt,name=local_retention_ms,json=localRetentionMs,proto3,oneof" json:"local_retention_ms,omitempty"`
 	DeadLetterStrategy   *DeadLetterStrategy    `protobuf:"varint,19,opt,name=dead_letter_strategy,json=deadLetterStrategy,proto3,enum=quorumq.v1.DeadLetterStrategy,oneof" json:"dead_letter_strategy,omitempty"`
+	Paused               *bool                  `protobuf:"varint,20,opt,name=paused,proto3,oneof" json:"paused,omitempty"`
+	PausedUntilMs        *int64                 `protobuf:"varint,21,opt,name=paused_until_ms,json=pausedUntilMs,proto3,oneof" json:"paused_until_ms,omitempty"`
+	RateLimit            *uint32                `protobuf:"varint,22,opt,name=rate_limit,json=rateLimit,proto3,oneof" json:"rate_limit,omitempty"`
+	RatePeriodMs         *int64                 `protobuf:"varint,23,opt,name=rate_period_ms,json=ratePeriodMs,proto3,oneof" json:"rate_period_ms,omitempty"`
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
 }
@@ -372,6 +376,34 @@ func (x *PolicySettings) GetDeadLetterStrategy() DeadLetterStrategy {
 		return *x.DeadLetterStrategy
 	}
 	return DeadLetterStrategy_DEAD_LETTER_STRATEGY_UNSPECIFIED
+}
+
+func (x *PolicySettings) GetPaused() bool {
+	if x != nil && x.Paused != nil {
+		return *x.Paused
+	}
+	return false
+}
+
+func (x *PolicySettings) GetPausedUntilMs() int64 {
+	if x != nil && x.PausedUntilMs != nil {
+		return *x.PausedUntilMs
+	}
+	return 0
+}
+
+func (x *PolicySettings) GetRateLimit() uint32 {
+	if x != nil && x.RateLimit != nil {
+		return *x.RateLimit
+	}
+	return 0
+}
+
+func (x *PolicySettings) GetRatePeriodMs() int64 {
+	if x != nil && x.RatePeriodMs != nil {
+		return *x.RatePeriodMs
+	}
+	return 0
 }
 
 type Policy struct {
@@ -1909,8 +1941,7 @@ var File_quorumq_v1_policies_proto protoreflect.FileDescriptor
 const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"\n" +
 	"\x19quorumq/v1/policies.proto\x12\n" +
-	"quorumq.v1\x1a\x16quorumq/v1/admin.proto\x1a\x15quorumq/v1/mqtt.proto\x1a\x17quorumq/v1/queues.proto\"\xde\n" +
-	"\n" +
+	"quorumq.v1\x1a\x16quorumq/v1/admin.proto\x1a\x15quorumq/v1/mqtt.proto\x1a\x17quorumq/v1/queues.proto\"\xb8\f\n" +
 	"\x0ePolicySettings\x12)\n" +
 	"\x0emessage_ttl_ms\x18\x01 \x01(\x03H\x00R\fmessageTtlMs\x88\x01\x01\x12\"\n" +
 	"\n" +
@@ -1933,7 +1964,12 @@ const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"\tplacement\x18\x10 \x01(\x0e2\x15.quorumq.v1.PlacementH\x0fR\tplacement\x88\x01\x01\x127\n" +
 	"\x15local_retention_bytes\x18\x11 \x01(\x04H\x10R\x13localRetentionBytes\x88\x01\x01\x121\n" +
 	"\x12local_retention_ms\x18\x12 \x01(\x03H\x11R\x10localRetentionMs\x88\x01\x01\x12U\n" +
-	"\x14dead_letter_strategy\x18\x13 \x01(\x0e2\x1e.quorumq.v1.DeadLetterStrategyH\x12R\x12deadLetterStrategy\x88\x01\x01B\x11\n" +
+	"\x14dead_letter_strategy\x18\x13 \x01(\x0e2\x1e.quorumq.v1.DeadLetterStrategyH\x12R\x12deadLetterStrategy\x88\x01\x01\x12\x1b\n" +
+	"\x06paused\x18\x14 \x01(\bH\x13R\x06paused\x88\x01\x01\x12+\n" +
+	"\x0fpaused_until_ms\x18\x15 \x01(\x03H\x14R\rpausedUntilMs\x88\x01\x01\x12\"\n" +
+	"\n" +
+	"rate_limit\x18\x16 \x01(\rH\x15R\trateLimit\x88\x01\x01\x12)\n" +
+	"\x0erate_period_ms\x18\x17 \x01(\x03H\x16R\fratePeriodMs\x88\x01\x01B\x11\n" +
 	"\x0f_message_ttl_msB\r\n" +
 	"\v_length_maxB\x13\n" +
 	"\x11_length_bytes_maxB\v\n" +
@@ -1953,7 +1989,11 @@ const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"_placementB\x18\n" +
 	"\x16_local_retention_bytesB\x15\n" +
 	"\x13_local_retention_msB\x17\n" +
-	"\x15_dead_letter_strategy\"\xd9\x03\n" +
+	"\x15_dead_letter_strategyB\t\n" +
+	"\a_pausedB\x12\n" +
+	"\x10_paused_until_msB\r\n" +
+	"\v_rate_limitB\x11\n" +
+	"\x0f_rate_period_ms\"\xd9\x03\n" +
 	"\x06Policy\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +

@@ -820,6 +820,7 @@ type QueueInfo struct {
 	Account                       *MessageAccount        `protobuf:"bytes,30,opt,name=account,proto3,oneof" json:"account,omitempty"`
 	EffectiveDeadLetterExchange   *string                `protobuf:"bytes,31,opt,name=effective_dead_letter_exchange,json=effectiveDeadLetterExchange,proto3,oneof" json:"effective_dead_letter_exchange,omitempty"`
 	EffectiveDeadLetterRoutingKey *string                `protobuf:"bytes,32,opt,name=effective_dead_letter_routing_key,json=effectiveDeadLetterRoutingKey,proto3,oneof" json:"effective_dead_letter_routing_key,omitempty"`
+	Controls                      *DeliveryControls      `protobuf:"bytes,33,opt,name=controls,proto3,oneof" json:"controls,omitempty"`
 	unknownFields                 protoimpl.UnknownFields
 	sizeCache                     protoimpl.SizeCache
 }
@@ -1029,6 +1030,97 @@ func (x *QueueInfo) GetEffectiveDeadLetterRoutingKey() string {
 	return ""
 }
 
+func (x *QueueInfo) GetControls() *DeliveryControls {
+	if x != nil {
+		return x.Controls
+	}
+	return nil
+}
+
+type DeliveryControls struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Paused        bool                   `protobuf:"varint,1,opt,name=paused,proto3" json:"paused,omitempty"`
+	PausedUntilMs *int64                 `protobuf:"varint,2,opt,name=paused_until_ms,json=pausedUntilMs,proto3,oneof" json:"paused_until_ms,omitempty"`
+	PausedBy      string                 `protobuf:"bytes,3,opt,name=paused_by,json=pausedBy,proto3" json:"paused_by,omitempty"`
+	RateLimit     uint32                 `protobuf:"varint,4,opt,name=rate_limit,json=rateLimit,proto3" json:"rate_limit,omitempty"`
+	RatePeriodMs  int64                  `protobuf:"varint,5,opt,name=rate_period_ms,json=ratePeriodMs,proto3" json:"rate_period_ms,omitempty"`
+	LimitedBy     string                 `protobuf:"bytes,6,opt,name=limited_by,json=limitedBy,proto3" json:"limited_by,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeliveryControls) Reset() {
+	*x = DeliveryControls{}
+	mi := &file_quorumq_v1_queues_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeliveryControls) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeliveryControls) ProtoMessage() {}
+
+func (x *DeliveryControls) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_queues_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeliveryControls.ProtoReflect.Descriptor instead.
+func (*DeliveryControls) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *DeliveryControls) GetPaused() bool {
+	if x != nil {
+		return x.Paused
+	}
+	return false
+}
+
+func (x *DeliveryControls) GetPausedUntilMs() int64 {
+	if x != nil && x.PausedUntilMs != nil {
+		return *x.PausedUntilMs
+	}
+	return 0
+}
+
+func (x *DeliveryControls) GetPausedBy() string {
+	if x != nil {
+		return x.PausedBy
+	}
+	return ""
+}
+
+func (x *DeliveryControls) GetRateLimit() uint32 {
+	if x != nil {
+		return x.RateLimit
+	}
+	return 0
+}
+
+func (x *DeliveryControls) GetRatePeriodMs() int64 {
+	if x != nil {
+		return x.RatePeriodMs
+	}
+	return 0
+}
+
+func (x *DeliveryControls) GetLimitedBy() string {
+	if x != nil {
+		return x.LimitedBy
+	}
+	return ""
+}
+
 type RemovalCount struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Cause         RemovalCause           `protobuf:"varint,1,opt,name=cause,proto3,enum=quorumq.v1.RemovalCause" json:"cause,omitempty"`
@@ -1040,7 +1132,7 @@ type RemovalCount struct {
 
 func (x *RemovalCount) Reset() {
 	*x = RemovalCount{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[5]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1052,7 +1144,7 @@ func (x *RemovalCount) String() string {
 func (*RemovalCount) ProtoMessage() {}
 
 func (x *RemovalCount) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[5]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1065,7 +1157,7 @@ func (x *RemovalCount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemovalCount.ProtoReflect.Descriptor instead.
 func (*RemovalCount) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{5}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *RemovalCount) GetCause() RemovalCause {
@@ -1113,7 +1205,7 @@ type MessageAccount struct {
 
 func (x *MessageAccount) Reset() {
 	*x = MessageAccount{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[6]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1125,7 +1217,7 @@ func (x *MessageAccount) String() string {
 func (*MessageAccount) ProtoMessage() {}
 
 func (x *MessageAccount) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[6]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1138,7 +1230,7 @@ func (x *MessageAccount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MessageAccount.ProtoReflect.Descriptor instead.
 func (*MessageAccount) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{6}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *MessageAccount) GetSinceMs() int64 {
@@ -1264,7 +1356,7 @@ type QueueActivity struct {
 
 func (x *QueueActivity) Reset() {
 	*x = QueueActivity{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[7]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1276,7 +1368,7 @@ func (x *QueueActivity) String() string {
 func (*QueueActivity) ProtoMessage() {}
 
 func (x *QueueActivity) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[7]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1289,7 +1381,7 @@ func (x *QueueActivity) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueueActivity.ProtoReflect.Descriptor instead.
 func (*QueueActivity) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{7}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *QueueActivity) GetPublished() *MessageMeter {
@@ -1323,7 +1415,7 @@ type MessageMeter struct {
 
 func (x *MessageMeter) Reset() {
 	*x = MessageMeter{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[8]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1335,7 +1427,7 @@ func (x *MessageMeter) String() string {
 func (*MessageMeter) ProtoMessage() {}
 
 func (x *MessageMeter) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[8]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1348,7 +1440,7 @@ func (x *MessageMeter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MessageMeter.ProtoReflect.Descriptor instead.
 func (*MessageMeter) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{8}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *MessageMeter) GetTotal() uint64 {
@@ -1383,7 +1475,7 @@ type DeclareQueueRequest struct {
 
 func (x *DeclareQueueRequest) Reset() {
 	*x = DeclareQueueRequest{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[9]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1395,7 +1487,7 @@ func (x *DeclareQueueRequest) String() string {
 func (*DeclareQueueRequest) ProtoMessage() {}
 
 func (x *DeclareQueueRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[9]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1408,7 +1500,7 @@ func (x *DeclareQueueRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeclareQueueRequest.ProtoReflect.Descriptor instead.
 func (*DeclareQueueRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{9}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *DeclareQueueRequest) GetName() string {
@@ -1491,7 +1583,7 @@ type DeclareQueueResponse struct {
 
 func (x *DeclareQueueResponse) Reset() {
 	*x = DeclareQueueResponse{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[10]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1503,7 +1595,7 @@ func (x *DeclareQueueResponse) String() string {
 func (*DeclareQueueResponse) ProtoMessage() {}
 
 func (x *DeclareQueueResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[10]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1516,7 +1608,7 @@ func (x *DeclareQueueResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeclareQueueResponse.ProtoReflect.Descriptor instead.
 func (*DeclareQueueResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{10}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *DeclareQueueResponse) GetQueue() *QueueInfo {
@@ -1544,7 +1636,7 @@ type GetQueueRequest struct {
 
 func (x *GetQueueRequest) Reset() {
 	*x = GetQueueRequest{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[11]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1556,7 +1648,7 @@ func (x *GetQueueRequest) String() string {
 func (*GetQueueRequest) ProtoMessage() {}
 
 func (x *GetQueueRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[11]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1569,7 +1661,7 @@ func (x *GetQueueRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetQueueRequest.ProtoReflect.Descriptor instead.
 func (*GetQueueRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{11}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *GetQueueRequest) GetName() string {
@@ -1602,7 +1694,7 @@ type GetQueueResponse struct {
 
 func (x *GetQueueResponse) Reset() {
 	*x = GetQueueResponse{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[12]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1614,7 +1706,7 @@ func (x *GetQueueResponse) String() string {
 func (*GetQueueResponse) ProtoMessage() {}
 
 func (x *GetQueueResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[12]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1627,7 +1719,7 @@ func (x *GetQueueResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetQueueResponse.ProtoReflect.Descriptor instead.
 func (*GetQueueResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{12}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *GetQueueResponse) GetQueue() *QueueInfo {
@@ -1654,7 +1746,7 @@ type ListQueuesRequest struct {
 
 func (x *ListQueuesRequest) Reset() {
 	*x = ListQueuesRequest{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[13]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1666,7 +1758,7 @@ func (x *ListQueuesRequest) String() string {
 func (*ListQueuesRequest) ProtoMessage() {}
 
 func (x *ListQueuesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[13]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1679,7 +1771,7 @@ func (x *ListQueuesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListQueuesRequest.ProtoReflect.Descriptor instead.
 func (*ListQueuesRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{13}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ListQueuesRequest) GetNamespace() string {
@@ -1755,7 +1847,7 @@ type ListQueuesResponse struct {
 
 func (x *ListQueuesResponse) Reset() {
 	*x = ListQueuesResponse{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[14]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1767,7 +1859,7 @@ func (x *ListQueuesResponse) String() string {
 func (*ListQueuesResponse) ProtoMessage() {}
 
 func (x *ListQueuesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[14]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1780,7 +1872,7 @@ func (x *ListQueuesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListQueuesResponse.ProtoReflect.Descriptor instead.
 func (*ListQueuesResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{14}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ListQueuesResponse) GetQueues() []*QueueInfo {
@@ -1811,7 +1903,7 @@ type DeleteQueueRequest struct {
 
 func (x *DeleteQueueRequest) Reset() {
 	*x = DeleteQueueRequest{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[15]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1823,7 +1915,7 @@ func (x *DeleteQueueRequest) String() string {
 func (*DeleteQueueRequest) ProtoMessage() {}
 
 func (x *DeleteQueueRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[15]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1836,7 +1928,7 @@ func (x *DeleteQueueRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteQueueRequest.ProtoReflect.Descriptor instead.
 func (*DeleteQueueRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{15}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *DeleteQueueRequest) GetName() string {
@@ -1891,7 +1983,7 @@ type DeleteQueueResponse struct {
 
 func (x *DeleteQueueResponse) Reset() {
 	*x = DeleteQueueResponse{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[16]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1903,7 +1995,7 @@ func (x *DeleteQueueResponse) String() string {
 func (*DeleteQueueResponse) ProtoMessage() {}
 
 func (x *DeleteQueueResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[16]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1916,7 +2008,7 @@ func (x *DeleteQueueResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteQueueResponse.ProtoReflect.Descriptor instead.
 func (*DeleteQueueResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{16}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *DeleteQueueResponse) GetExisted() bool {
@@ -1945,7 +2037,7 @@ type PurgeQueueRequest struct {
 
 func (x *PurgeQueueRequest) Reset() {
 	*x = PurgeQueueRequest{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[17]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1957,7 +2049,7 @@ func (x *PurgeQueueRequest) String() string {
 func (*PurgeQueueRequest) ProtoMessage() {}
 
 func (x *PurgeQueueRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[17]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1970,7 +2062,7 @@ func (x *PurgeQueueRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeQueueRequest.ProtoReflect.Descriptor instead.
 func (*PurgeQueueRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{17}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *PurgeQueueRequest) GetName() string {
@@ -2011,7 +2103,7 @@ type PurgeQueueResponse struct {
 
 func (x *PurgeQueueResponse) Reset() {
 	*x = PurgeQueueResponse{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[18]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2023,7 +2115,7 @@ func (x *PurgeQueueResponse) String() string {
 func (*PurgeQueueResponse) ProtoMessage() {}
 
 func (x *PurgeQueueResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[18]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2036,7 +2128,7 @@ func (x *PurgeQueueResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeQueueResponse.ProtoReflect.Descriptor instead.
 func (*PurgeQueueResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{18}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *PurgeQueueResponse) GetPurgedMessages() uint64 {
@@ -2129,7 +2221,7 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\x06reason\x18\a \x01(\tR\x06reason\x12\x1a\n" +
 	"\bexchange\x18\b \x01(\tR\bexchange\x12\x1f\n" +
 	"\vrouting_key\x18\t \x01(\tR\n" +
-	"routingKey\"\xed\v\n" +
+	"routingKey\"\xb9\f\n" +
 	"\tQueueInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12/\n" +
@@ -2158,7 +2250,8 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\x10read_only_reason\x18\x16 \x01(\tH\fR\x0ereadOnlyReason\x88\x01\x01\x129\n" +
 	"\aaccount\x18\x1e \x01(\v2\x1a.quorumq.v1.MessageAccountH\rR\aaccount\x88\x01\x01\x12H\n" +
 	"\x1eeffective_dead_letter_exchange\x18\x1f \x01(\tH\x0eR\x1beffectiveDeadLetterExchange\x88\x01\x01\x12M\n" +
-	"!effective_dead_letter_routing_key\x18  \x01(\tH\x0fR\x1deffectiveDeadLetterRoutingKey\x88\x01\x01B\x11\n" +
+	"!effective_dead_letter_routing_key\x18  \x01(\tH\x0fR\x1deffectiveDeadLetterRoutingKey\x88\x01\x01\x12=\n" +
+	"\bcontrols\x18! \x01(\v2\x1c.quorumq.v1.DeliveryControlsH\x10R\bcontrols\x88\x01\x01B\x11\n" +
 	"\x0f_ready_messagesB\x1a\n" +
 	"\x18_unacknowledged_messagesB\f\n" +
 	"\n" +
@@ -2176,7 +2269,18 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\n" +
 	"\b_accountB!\n" +
 	"\x1f_effective_dead_letter_exchangeB$\n" +
-	"\"_effective_dead_letter_routing_key\"x\n" +
+	"\"_effective_dead_letter_routing_keyB\v\n" +
+	"\t_controls\"\xec\x01\n" +
+	"\x10DeliveryControls\x12\x16\n" +
+	"\x06paused\x18\x01 \x01(\bR\x06paused\x12+\n" +
+	"\x0fpaused_until_ms\x18\x02 \x01(\x03H\x00R\rpausedUntilMs\x88\x01\x01\x12\x1b\n" +
+	"\tpaused_by\x18\x03 \x01(\tR\bpausedBy\x12\x1d\n" +
+	"\n" +
+	"rate_limit\x18\x04 \x01(\rR\trateLimit\x12$\n" +
+	"\x0erate_period_ms\x18\x05 \x01(\x03R\fratePeriodMs\x12\x1d\n" +
+	"\n" +
+	"limited_by\x18\x06 \x01(\tR\tlimitedByB\x12\n" +
+	"\x10_paused_until_ms\"x\n" +
 	"\fRemovalCount\x12.\n" +
 	"\x05cause\x18\x01 \x01(\x0e2\x18.quorumq.v1.RemovalCauseR\x05cause\x12\x1a\n" +
 	"\bmessages\x18\x02 \x01(\x04R\bmessages\x12\x1c\n" +
@@ -2323,7 +2427,7 @@ func file_quorumq_v1_queues_proto_rawDescGZIP() []byte {
 }
 
 var file_quorumq_v1_queues_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_quorumq_v1_queues_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
+var file_quorumq_v1_queues_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
 var file_quorumq_v1_queues_proto_goTypes = []any{
 	(QueueOverflow)(0),           // 0: quorumq.v1.QueueOverflow
 	(DeadLetterStrategy)(0),      // 1: quorumq.v1.DeadLetterStrategy
@@ -2335,20 +2439,21 @@ var file_quorumq_v1_queues_proto_goTypes = []any{
 	(*DeathHistory)(nil),         // 7: quorumq.v1.DeathHistory
 	(*DeathOrigin)(nil),          // 8: quorumq.v1.DeathOrigin
 	(*QueueInfo)(nil),            // 9: quorumq.v1.QueueInfo
-	(*RemovalCount)(nil),         // 10: quorumq.v1.RemovalCount
-	(*MessageAccount)(nil),       // 11: quorumq.v1.MessageAccount
-	(*QueueActivity)(nil),        // 12: quorumq.v1.QueueActivity
-	(*MessageMeter)(nil),         // 13: quorumq.v1.MessageMeter
-	(*DeclareQueueRequest)(nil),  // 14: quorumq.v1.DeclareQueueRequest
-	(*DeclareQueueResponse)(nil), // 15: quorumq.v1.DeclareQueueResponse
-	(*GetQueueRequest)(nil),      // 16: quorumq.v1.GetQueueRequest
-	(*GetQueueResponse)(nil),     // 17: quorumq.v1.GetQueueResponse
-	(*ListQueuesRequest)(nil),    // 18: quorumq.v1.ListQueuesRequest
-	(*ListQueuesResponse)(nil),   // 19: quorumq.v1.ListQueuesResponse
-	(*DeleteQueueRequest)(nil),   // 20: quorumq.v1.DeleteQueueRequest
-	(*DeleteQueueResponse)(nil),  // 21: quorumq.v1.DeleteQueueResponse
-	(*PurgeQueueRequest)(nil),    // 22: quorumq.v1.PurgeQueueRequest
-	(*PurgeQueueResponse)(nil),   // 23: quorumq.v1.PurgeQueueResponse
+	(*DeliveryControls)(nil),     // 10: quorumq.v1.DeliveryControls
+	(*RemovalCount)(nil),         // 11: quorumq.v1.RemovalCount
+	(*MessageAccount)(nil),       // 12: quorumq.v1.MessageAccount
+	(*QueueActivity)(nil),        // 13: quorumq.v1.QueueActivity
+	(*MessageMeter)(nil),         // 14: quorumq.v1.MessageMeter
+	(*DeclareQueueRequest)(nil),  // 15: quorumq.v1.DeclareQueueRequest
+	(*DeclareQueueResponse)(nil), // 16: quorumq.v1.DeclareQueueResponse
+	(*GetQueueRequest)(nil),      // 17: quorumq.v1.GetQueueRequest
+	(*GetQueueResponse)(nil),     // 18: quorumq.v1.GetQueueResponse
+	(*ListQueuesRequest)(nil),    // 19: quorumq.v1.ListQueuesRequest
+	(*ListQueuesResponse)(nil),   // 20: quorumq.v1.ListQueuesResponse
+	(*DeleteQueueRequest)(nil),   // 21: quorumq.v1.DeleteQueueRequest
+	(*DeleteQueueResponse)(nil),  // 22: quorumq.v1.DeleteQueueResponse
+	(*PurgeQueueRequest)(nil),    // 23: quorumq.v1.PurgeQueueRequest
+	(*PurgeQueueResponse)(nil),   // 24: quorumq.v1.PurgeQueueResponse
 }
 var file_quorumq_v1_queues_proto_depIdxs = []int32{
 	0,  // 0: quorumq.v1.QueueConfig.overflow:type_name -> quorumq.v1.QueueOverflow
@@ -2359,25 +2464,26 @@ var file_quorumq_v1_queues_proto_depIdxs = []int32{
 	8,  // 5: quorumq.v1.DeathHistory.origin:type_name -> quorumq.v1.DeathOrigin
 	5,  // 6: quorumq.v1.QueueInfo.config:type_name -> quorumq.v1.QueueConfig
 	5,  // 7: quorumq.v1.QueueInfo.policy:type_name -> quorumq.v1.QueueConfig
-	12, // 8: quorumq.v1.QueueInfo.activity:type_name -> quorumq.v1.QueueActivity
-	11, // 9: quorumq.v1.QueueInfo.account:type_name -> quorumq.v1.MessageAccount
-	3,  // 10: quorumq.v1.RemovalCount.cause:type_name -> quorumq.v1.RemovalCause
-	10, // 11: quorumq.v1.MessageAccount.removals:type_name -> quorumq.v1.RemovalCount
-	10, // 12: quorumq.v1.MessageAccount.dead_letters:type_name -> quorumq.v1.RemovalCount
-	13, // 13: quorumq.v1.QueueActivity.published:type_name -> quorumq.v1.MessageMeter
-	13, // 14: quorumq.v1.QueueActivity.delivered:type_name -> quorumq.v1.MessageMeter
-	13, // 15: quorumq.v1.QueueActivity.acknowledged:type_name -> quorumq.v1.MessageMeter
-	5,  // 16: quorumq.v1.DeclareQueueRequest.config:type_name -> quorumq.v1.QueueConfig
-	5,  // 17: quorumq.v1.DeclareQueueRequest.policy:type_name -> quorumq.v1.QueueConfig
-	9,  // 18: quorumq.v1.DeclareQueueResponse.queue:type_name -> quorumq.v1.QueueInfo
-	9,  // 19: quorumq.v1.GetQueueResponse.queue:type_name -> quorumq.v1.QueueInfo
-	4,  // 20: quorumq.v1.ListQueuesRequest.order:type_name -> quorumq.v1.ListOrder
-	9,  // 21: quorumq.v1.ListQueuesResponse.queues:type_name -> quorumq.v1.QueueInfo
-	22, // [22:22] is the sub-list for method output_type
-	22, // [22:22] is the sub-list for method input_type
-	22, // [22:22] is the sub-list for extension type_name
-	22, // [22:22] is the sub-list for extension extendee
-	0,  // [0:22] is the sub-list for field type_name
+	13, // 8: quorumq.v1.QueueInfo.activity:type_name -> quorumq.v1.QueueActivity
+	12, // 9: quorumq.v1.QueueInfo.account:type_name -> quorumq.v1.MessageAccount
+	10, // 10: quorumq.v1.QueueInfo.controls:type_name -> quorumq.v1.DeliveryControls
+	3,  // 11: quorumq.v1.RemovalCount.cause:type_name -> quorumq.v1.RemovalCause
+	11, // 12: quorumq.v1.MessageAccount.removals:type_name -> quorumq.v1.RemovalCount
+	11, // 13: quorumq.v1.MessageAccount.dead_letters:type_name -> quorumq.v1.RemovalCount
+	14, // 14: quorumq.v1.QueueActivity.published:type_name -> quorumq.v1.MessageMeter
+	14, // 15: quorumq.v1.QueueActivity.delivered:type_name -> quorumq.v1.MessageMeter
+	14, // 16: quorumq.v1.QueueActivity.acknowledged:type_name -> quorumq.v1.MessageMeter
+	5,  // 17: quorumq.v1.DeclareQueueRequest.config:type_name -> quorumq.v1.QueueConfig
+	5,  // 18: quorumq.v1.DeclareQueueRequest.policy:type_name -> quorumq.v1.QueueConfig
+	9,  // 19: quorumq.v1.DeclareQueueResponse.queue:type_name -> quorumq.v1.QueueInfo
+	9,  // 20: quorumq.v1.GetQueueResponse.queue:type_name -> quorumq.v1.QueueInfo
+	4,  // 21: quorumq.v1.ListQueuesRequest.order:type_name -> quorumq.v1.ListOrder
+	9,  // 22: quorumq.v1.ListQueuesResponse.queues:type_name -> quorumq.v1.QueueInfo
+	23, // [23:23] is the sub-list for method output_type
+	23, // [23:23] is the sub-list for method input_type
+	23, // [23:23] is the sub-list for extension type_name
+	23, // [23:23] is the sub-list for extension extendee
+	0,  // [0:23] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_queues_proto_init() }
@@ -2389,15 +2495,16 @@ func file_quorumq_v1_queues_proto_init() {
 	file_quorumq_v1_queues_proto_msgTypes[1].OneofWrappers = []any{}
 	file_quorumq_v1_queues_proto_msgTypes[2].OneofWrappers = []any{}
 	file_quorumq_v1_queues_proto_msgTypes[4].OneofWrappers = []any{}
-	file_quorumq_v1_queues_proto_msgTypes[6].OneofWrappers = []any{}
-	file_quorumq_v1_queues_proto_msgTypes[9].OneofWrappers = []any{}
+	file_quorumq_v1_queues_proto_msgTypes[5].OneofWrappers = []any{}
+	file_quorumq_v1_queues_proto_msgTypes[7].OneofWrappers = []any{}
+	file_quorumq_v1_queues_proto_msgTypes[10].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorumq_v1_queues_proto_rawDesc), len(file_quorumq_v1_queues_proto_rawDesc)),
 			NumEnums:      5,
-			NumMessages:   19,
+			NumMessages:   20,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

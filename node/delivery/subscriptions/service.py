@@ -36,6 +36,11 @@ from node.store.metadata.topics.declared_changes import (
     with_declared_changes,
     without_declared_paths,
 )
+from node.store.metadata.topics.delivery_controls import (
+    CONTROL_FIELDS,
+    drop_former_pause_end,
+    has_controls,
+)
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.store.replica.progress import progress_of
 from quorumq.channel import R
@@ -74,6 +79,8 @@ class AdminSubscriptions:
         settings.refuse_declared_fields(request.config, pb.SubscriptionConfig())
         if request.HasField("start"):
             check_start("start", request.start)
+        if has_controls(request.config):
+            await self.router.ensure_cluster_version(features.DELIVERY_CONTROLS)
         topic = await self.access.topic(request.topic, None, deadline)
         row = self.access.catalog.subscription_by_name(topic.number, request.name)
         config = settings.with_stored_filter(request.config, row.settings if row else b"")
@@ -156,6 +163,8 @@ class AdminSubscriptions:
         self, request: pb.AlterSubscriptionRequest, deadline: Deadline
     ) -> tuple[Topic, Subscription]:
         refuse_unknown_fields(request.config, "config")
+        if has_controls(request.config):
+            await self.router.ensure_cluster_version(features.DELIVERY_CONTROLS)
         topic, row = await subscription_of(self.access, request, deadline)
         current = settings.with_defaults(row.kind, row.settings)
         if (mask := without_declared_paths(request.update_mask)) is not None:
@@ -173,6 +182,8 @@ class AdminSubscriptions:
         topic = self.access.catalog.topic(row.topic)
         partitions = 1 if topic is None else topic.partitions
         new = with_declared_changes(old, request.config, request.update_mask, partitions=partitions)
+        given = [field.name for field, _ in request.config.ListFields()]
+        drop_former_pause_end(new, request.update_mask.paths or given)
         if new.kind != old.kind:
             raise settings.bad_config("config.kind", "is fixed at creation")
         for name in ("ordered_by_key", "message_groups"):
@@ -413,9 +424,9 @@ def _refuse_other_settings(row: Subscription, config: pb.SubscriptionConfig) -> 
 
 def _comparable(config: pb.SubscriptionConfig) -> pb.SubscriptionConfig:
     """Normalizes settings. Some clients send empty values that others omit, and topics may be
-    named without their namespace."""
+    named without their namespace. An operator's pause or rate limit must not fail a declaration."""
     for field, value in config.ListFields():
-        if not value:
+        if not value or field.name in CONTROL_FIELDS:
             config.ClearField(field.name)
     if config.dead_letter_topic:
         config.dead_letter_topic = full_name(config.dead_letter_topic)

@@ -10,6 +10,7 @@ from node.store.metadata.objects.model import QUEUE_KIND
 from node.store.metadata.policies.precedence import QUEUE_FIELDS, RETENTION_FIELDS, STORAGE_FIELDS
 from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.routing.model import DEFAULT_EXCHANGE
+from node.store.metadata.topics.delivery_controls import CONTROL_FIELDS
 from node.store.metadata.topics.model import Subscription, SubscriptionKind
 from node.store.metadata.topics.subscription_settings import QueueRules
 from node.store.metadata.topics.topic_settings import asks_for_tiering
@@ -26,7 +27,7 @@ _USABLE_FIELDS = {
 def policy_warnings(policy: pb.Policy, active_nodes: int) -> Iterator[str]:
     settings = policy.settings
     given = [field.name for field, _ in settings.ListFields()]
-    usable = _USABLE_FIELDS.get(policy.target, (*QUEUE_FIELDS, *STORAGE_FIELDS))
+    usable = _USABLE_FIELDS.get(policy.target, (*QUEUE_FIELDS, *CONTROL_FIELDS, *STORAGE_FIELDS))
     if not given:
         yield "the policy has no settings, but still takes the place of those with a lower priority"
     if policy.target == pb.POLICY_TARGET_QUEUES:

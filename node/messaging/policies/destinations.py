@@ -18,6 +18,7 @@ from node.store.metadata.policies.precedence import DEAD_LETTER_FIELDS, RETRY_FI
 from node.store.metadata.policies.queues import exclusive_values, subscription_values
 from node.store.metadata.policies.subjects import queue_subject, topic_subject
 from node.store.metadata.policies.topics import effective_settings, topic_values
+from node.store.metadata.topics.delivery_controls import CONTROL_FIELDS
 from node.store.metadata.topics.model import Subscription, Topic
 from node.store.metadata.topics.names import DEAD_LETTER_QUEUE
 from node.store.metadata.topics.subscription_settings import DECLARED_FIELDS, effective_config
@@ -42,6 +43,7 @@ _HARMLESS_FOR_QUEUES = {
     # These choose the order or the consumer.
     *("priority_max", "high_priority_from", "ordered_by_key", "message_groups", "tenant_header"),
     *("single_active_consumer", "leased_records_max"),
+    *CONTROL_FIELDS,  # These only postpone deliveries.
     # These act only after a delivery.
     *("lease_ms", "lease_total_ms_max", "ack_timeout_ms", "accept_late_acks", *RETRY_FIELDS),
     *("failed_attempts_max", "delivery_limit", "default_delivery_limit"),

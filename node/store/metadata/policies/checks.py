@@ -8,6 +8,7 @@ from cluster.controller.model import REPLICATION_FACTOR_MAX
 from node.base.rpc.field_masks import refuse_unknown_fields
 from node.store.metadata.policies.patterns import compile_pattern
 from node.store.metadata.policies.precedence import DEAD_LETTER_FIELDS, TOPIC_LIMITS, values_of
+from node.store.metadata.topics.delivery_controls import control_violations
 from node.store.metadata.topics.queue_settings import TEXT_BYTES_MAX, check_values
 from node.store.metadata.topics.subscription_settings import RETRY_DELAY_MS_MAX, bad_config
 from node.store.metadata.topics.topic_settings import violations
@@ -46,6 +47,8 @@ def check_policy(policy: pb.Policy) -> None:
         raise bad_config("policy.ignored_keys_json", text)
     settings = policy.settings
     check_values(settings, "policy.settings", _RANGES)
+    for name, text in control_violations(settings):
+        raise bad_config(f"policy.settings.{name}", text)
     retention = TopicConfig(**values_of(settings, TOPIC_LIMITS))
     for field, text in violations(retention, feature_level_max=1):
         raise bad_config(field.replace("config", "policy.settings", 1), text)

@@ -34,6 +34,7 @@ from node.store.metadata.routing.filter_index import (
     SESSION_ATTRIBUTE,
     SHARE_SUBSCRIPTION,
 )
+from node.store.metadata.topics.delivery_controls import CONTROL_FIELDS
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic, namespace_of
 from node.store.metadata.topics.names import DEAD_LETTER_QUEUE
 from node.store.metadata.topics.subscription_settings import queue_settings
@@ -89,7 +90,8 @@ _REDIS = Exemption(
     "Redis consumers, whose entries stay pending until a client acknowledges or claims them",
 )
 _STREAMS = Exemption(
-    QUEUE_FIELDS, "stream subscriptions and Kafka consumer groups, which only retention limits"
+    (*QUEUE_FIELDS, *CONTROL_FIELDS),
+    "stream subscriptions and Kafka consumer groups, which only retention limits",
 )
 _STREAM_QUEUES = Exemption(
     (*BACKLOG_FIELDS, "ack_timeout_ms", *RETRY_FIELDS), "stream queues, which only retention limits"
@@ -98,7 +100,7 @@ _QUEUE_RETENTION = Exemption(
     RETENTION_FIELDS, "named queues, whose backlog a TTL or a length limit bounds instead"
 )
 _EXCLUSIVE = Exemption(
-    ("replication_factor", "placement", "dead_letter_strategy", *TIERING_FIELDS),
+    ("replication_factor", "placement", "dead_letter_strategy", *TIERING_FIELDS, *CONTROL_FIELDS),
     "exclusive queues, which are not replicated",
 )
 _COMPACTED_RETENTION = Exemption(

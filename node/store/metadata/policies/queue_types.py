@@ -11,6 +11,7 @@ import json
 from enum import Enum
 from typing import Any
 
+from node.store.metadata.topics.delivery_controls import CONTROL_FIELDS
 from node.store.metadata.topics.topic_settings import asks_for_tiering
 from quorumq.v1 import policies_pb2 as pb
 
@@ -33,6 +34,7 @@ RETENTION_FIELDS = ("retention_ms", "retention_bytes")
 BACKLOG_FIELDS = (
     *("message_ttl_ms", "idle_expiry_ms", "length_max", "overflow", "delivery_limit"),
     *("dead_letter_exchange", "dead_letter_routing_key", "dead_letter_strategy"),
+    *CONTROL_FIELDS,
 )
 
 # RabbitMQ 4.2 has these keys for only one type of queue.

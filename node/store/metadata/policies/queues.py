@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 from node.store.metadata.drained_queues import is_drained
 from node.store.metadata.mirrors.tables import MirrorTables
+from node.store.metadata.policies.delivery_controls import as_controls, control_values
 from node.store.metadata.policies.earlier_ttls import ttl_periods
 from node.store.metadata.policies.exemptions import (
     exemptions_version,
@@ -42,6 +43,7 @@ from node.store.metadata.policies.precedence import (
 from node.store.metadata.policies.queue_types import untyped_keys
 from node.store.metadata.policies.subjects import queue_subject
 from node.store.metadata.routing.filter_index import SHARE_SUBSCRIPTION
+from node.store.metadata.topics.delivery_controls import pause_end_ms, rate_limit_of
 from node.store.metadata.topics.delivery_limits import COUNTED_DELIVERIES_MAX, wide_delivery_limit
 from node.store.metadata.topics.model import Subscription
 from node.store.metadata.topics.names import DEAD_LETTER_QUEUE
@@ -169,7 +171,7 @@ def subscription_values(catalog: TopicTables, row: Subscription, matched: Matche
 
     base = with_source(defaults, DEFAULT) | with_source(own, OWN) | overrides
     names = without_exempt(QUEUE_FIELDS, queue_exemptions(catalog, row))
-    return _completed(base, matched, own, config.declared, names)
+    return _completed(base, matched, own, config.declared, names) | control_values(config, matched)
 
 
 def _is_chosen_delay(config: SubscriptionConfig, plain: QueueSettings, name: str) -> bool:
@@ -289,6 +291,7 @@ def _with_values(settings: QueueSettings, effective: Settings, partitions: int) 
         rules.update(
             auto_delete=settings.rules.auto_delete, priority_max=settings.rules.priority_max
         )
+    controls = as_controls(values)
     return replace(
         with_ack_timeout(settings, values.get("ack_timeout_ms", 0)),
         rules=QueueRules(**rules) if rules else None,
@@ -297,6 +300,8 @@ def _with_values(settings: QueueSettings, effective: Settings, partitions: int) 
         retry_delay_ms_max=values["retry_delay_ms_max"],
         idle_expiry_ms=idle_expiry_ms,
         dead_letter_expired=dead_letters_expired(settings, effective),
+        pause_end_ms=pause_end_ms(controls),
+        rate=rate_limit_of(controls),
         by_policy=frozenset(
             name for name, setting in effective.items() if setting.source in (POLICY, OPERATOR)
         ),

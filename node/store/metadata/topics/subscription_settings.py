@@ -20,6 +20,14 @@ from node.base.rpc.errors import RequestRefused, check_within, not_enabled
 from node.base.rpc.field_masks import refuse_unknown_fields
 from node.partition.queues.update import backoff_ms
 from node.store.metadata.partition_router import full_name
+from node.store.metadata.topics.delivery_controls import (
+    CONTROL_FIELDS,
+    RateLimit,
+    clear_unused_controls,
+    control_violations,
+    pause_end_ms,
+    rate_limit_of,
+)
 from node.store.metadata.topics.delivery_limits import wide_delivery_limit
 from node.store.metadata.topics.model import SUBSCRIPTIONS_MAX
 from quorumq.v1 import admin_pb2 as pb
@@ -82,6 +90,7 @@ _OFF_WHEN_EMPTY = (
     "lease_total_ms_max",
     "message_groups",
     "selector",
+    *CONTROL_FIELDS,
 )
 
 
@@ -188,6 +197,11 @@ class QueueSettings:
     ack_timeout_ms: int = 0
     high_priority_from: int = 0  # If it is set, the queue has two priorities.
     by_policy: frozenset[str] = frozenset()  # the fields of PolicySettings that a policy decides
+    pause_end_ms: int = 0  # a wall time, which may have passed, or UNTIL_RESUMED
+    rate: RateLimit | None = None
+
+    def is_paused(self, wall_ms: int) -> bool:
+        return wall_ms < self.pause_end_ms
 
     @property
     def ranks_consumers(self) -> bool:
@@ -253,11 +267,13 @@ _DERIVED_FIELDS = (
     "ack_timeout_ms",
     "high_priority_from",
     "by_policy",
+    "pause_end_ms",
+    "rate",
 )
 _QUEUE_FIELDS = tuple(f.name for f in fields(QueueSettings) if f.name not in _DERIVED_FIELDS)
 _FIELDS = {
     pb.SUBSCRIPTION_KIND_STREAM: ("revoke_timeout_ms", "idle_expiry_ms"),
-    pb.SUBSCRIPTION_KIND_QUEUE: (*_QUEUE_FIELDS, *DECLARED_FIELDS),
+    pb.SUBSCRIPTION_KIND_QUEUE: (*_QUEUE_FIELDS, *DECLARED_FIELDS, *CONTROL_FIELDS),
 }
 
 
@@ -309,6 +325,8 @@ def _check_constraints(config: pb.SubscriptionConfig, topic: str) -> None:
         if config.message_groups and getattr(config, name):
             raise bad_config("config.message_groups", f"cannot be combined with {name}")
     check_selector_setting(config.selector)
+    for name, text in control_violations(config):
+        raise bad_config(f"config.{name}", text)
 
 
 def check_selector_setting(text: str) -> None:
@@ -374,6 +392,7 @@ def stored(config: pb.SubscriptionConfig) -> bytes:
     without_kind = pb.SubscriptionConfig()
     without_kind.CopyFrom(config)
     without_kind.ClearField("kind")
+    clear_unused_controls(without_kind)
     return without_kind.SerializeToString(deterministic=True)
 
 
@@ -405,6 +424,8 @@ def queue_settings(settings: bytes) -> QueueSettings:
     """Parses the stored settings of a queue subscription."""
     config = with_defaults(pb.SUBSCRIPTION_KIND_QUEUE, settings)
     values = {name: getattr(config, name) for name in _QUEUE_FIELDS}
+    values["pause_end_ms"] = pause_end_ms(config)
+    values["rate"] = rate_limit_of(config)
     if not config.HasField("declared"):
         return QueueSettings(**values)
     declared = effective_config(config)
