@@ -212,10 +212,7 @@ class QueueLeader:
         durable."""
         if request.returned:
             self.reserves.make_way_for(request.returned)
-        if self.scheduler.is_caught_up:
-            self.wake_later()
-        else:
-            self.wake()
+        self.wake()
         return self.settlements.add(request, None)
 
     def acknowledge(
@@ -237,10 +234,8 @@ class QueueLeader:
         is_caught_up = self.scheduler.is_caught_up
         if is_caught_up and may_defer and self._can_spare_credit(consumer, renews_credit):
             self.defer(outcomes)
-        elif not renews_credit:
+        elif not renews_credit or (is_caught_up and not may_defer):
             self.wake()
-        elif is_caught_up and consumer.records_left:
-            self.wake_later()
         else:
             self.settlements.acks.add(consumer.number)
         return outcomes
@@ -258,7 +253,7 @@ class QueueLeader:
     def flush_acks(self) -> None:
         """Treats deferred acknowledgements like those for which a caller waits."""
         if self.settlements.has_callers:
-            self.wake_later()
+            self.wake()
 
     def kick(self, session_id: str, message: str) -> asyncio.Future[bool]:
         """Closes a session for an operator, and sends the message to its consumer."""
