@@ -2,52 +2,21 @@
 
 import asyncio
 from functools import partial
-from pathlib import Path
 
 import pytest
 
-from tests.simulation.amqp.harness import AmqpCluster
-from tests.simulation.entries.harness import group_of, leading
+from tests.simulation.entries.harness import leading
 from tests.simulation.groups.harness import controller_of, coordinator_for
-from tests.simulation.kafka.harness import KafkaCluster
 from tests.simulation.loop import run_simulation
 from tests.simulation.network import NetworkFaults
-from tests.simulation.protocol_servers import SERVERS
 from tests.simulation.round_trips.clients import PROTOCOLS, Kafka
-from tests.simulation.whole.environment import WholeNode
+from tests.simulation.round_trips.page import published
+from tests.simulation.round_trips.waits import AllProtocols, move_leader
 
-PAGE = Path(__file__).parents[3] / "docs/reference/round-trips.md"
 # Flushes, the clients' own links and the broker's short timers together take less than this.
 ONE_WAY_S = 0.02
 # The pauses differ, so that no message always profits from a heartbeat. The first one warms up.
 PAUSES_S = (0.3, 0.31, 0.345, 0.38)
-
-
-class AllProtocols(AmqpCluster, KafkaCluster):
-    node_type = WholeNode
-    protocols = tuple(SERVERS)
-    first_encrypted_run = 0
-    small_disks = None
-
-    def __init__(self, random):
-        super().__init__(random, checkpoint_entries_max=1_000, sync_delay_s=lambda: 0.0001)
-
-
-def published():
-    """Returns the figures of each protocol in the page's table."""
-    table = next(part for part in PAGE.read_text().split("\n\n") if part.startswith("| Protocol"))
-    rows = [line.strip("|").split("|") for line in table.splitlines()]
-    return {name.strip(): list(map(float, figures)) for name, *figures in rows[2:]}
-
-
-async def move_leader(cluster, node_id):
-    group_id = group_of(cluster, "t")
-    await cluster.until(lambda: len(cluster.replicas(group_id)) == 3, "replicas")
-    await cluster.until(lambda: cluster.leader(group_id), "leader")
-    wanted = cluster.nodes[node_id].broker.router.local(group_id).raft
-    if not wanted.is_leader:
-        cluster.leader(group_id).raft.transfer_leadership(wanted.replica_id)
-        await cluster.until(lambda: wanted.is_leader, "transfer")
 
 
 async def round_trips(work):
@@ -78,9 +47,6 @@ async def measure(kind, is_local, random):
     )
     leader_id, clients = node_id if is_local else node_id % 3 + 1, kind(cluster, node_id)
     await clients.create()
-    await cluster.until(
-        lambda: all(b.catalog.topic_by_name("default/t") for b in cluster.brokers()), "topic"
-    )
     await move_leader(cluster, leader_id)
     await clients.open()
     cluster.network.faults = NetworkFaults.fixed_delay(1000 * ONE_WAY_S)

@@ -1,0 +1,138 @@
+"""Plays what the consumers of a queue do besides acknowledging. Each pattern takes a Scene."""
+
+import asyncio
+from functools import partial
+
+from node.protocols.amqp import methods as amqp
+from tests.simulation.amqp.consumers import fill, qos
+from tests.simulation.groups.harness import coordinator_for
+from tests.simulation.round_trips.clients import PROTOCOLS
+
+_QUORUM = {"x-queue-type": "quorum"}
+_TO_DEAD = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
+_BACKLOG = 600
+_FAST = {"warm_up": 200, "times": 200, "pause_s": 0.001}
+
+
+async def _amqp_worker(scene, backlog=0, arguments=None):
+    channel = await scene.cluster.channel(scene.node_id)
+    await fill(channel, "t", backlog, arguments=_QUORUM | (arguments or {}), durable=True)
+    await scene.place("t")
+    await qos(channel, 1)
+    return channel
+
+
+async def _published(channel):
+    channel.publish("t", b"job")
+    (message,) = await channel.take()
+    await asyncio.sleep(0.001)
+    return message
+
+
+async def requeue(scene):
+    channel = await _amqp_worker(scene)
+    await channel.consume("t")
+
+    async def operation():
+        message = await _published(channel)
+        with scene.waiting():
+            channel.send(amqp.BasicNack(delivery_tag=message.delivery_tag, requeue=True))
+            (message,) = await channel.take()
+        assert message.redelivered
+        channel.ack(message.delivery_tag)
+
+    await scene.repeat(operation)
+
+
+async def dead_letter(scene):
+    watcher = await scene.cluster.channel(scene.node_id)
+    await watcher.declare("dead", _QUORUM, durable=True)
+    channel = await _amqp_worker(scene, arguments=_TO_DEAD)
+    await scene.place("dead")
+    await watcher.consume("dead", no_ack=True)
+    await channel.consume("t")
+
+    async def operation():
+        message = await _published(channel)
+        with scene.waiting():
+            channel.send(amqp.BasicReject(delivery_tag=message.delivery_tag, requeue=False))
+            await watcher.take()
+
+    await scene.repeat(operation)
+
+
+async def confirmed_ack(protocol, scene):
+    if protocol == "Kafka":
+        scene.node_id = await coordinator_for(scene.cluster, "g")
+    clients = PROTOCOLS[protocol](scene.cluster, scene.node_id)
+    await clients.create()
+    await scene.place("t")
+    await clients.open()
+
+    async def operation():
+        with scene.waiting():
+            await clients.send()
+        await asyncio.sleep(0.011)
+        with scene.waiting():
+            message = await clients.receive()
+        await asyncio.sleep(0.011)
+        with scene.waiting():
+            await clients.acknowledge(message)
+
+    await scene.repeat(operation)
+    await clients.close()
+
+
+async def get_and_count(scene):
+    channel = await _amqp_worker(scene, _BACKLOG)
+    left = _BACKLOG
+
+    async def operation():
+        nonlocal left
+        left -= 1
+        with scene.waiting():
+            channel.ack((await channel.get("t")).delivery_tag)
+            assert await channel.count("t") == left
+
+    await scene.repeat(operation, **_FAST)
+
+
+async def worker(scene, arguments=None, *, requeues_every=0, counts=False):
+    """Drains a backlog with a prefetch count of 1."""
+    channel = await _amqp_worker(scene, _BACKLOG, arguments)
+    await channel.consume("t")
+    (message,) = await channel.take()
+
+    async def operation():
+        nonlocal message
+        number = int(message.body)
+        is_requeued = requeues_every and number % requeues_every == 0 and not message.redelivered
+        with scene.waiting():
+            if is_requeued:
+                channel.send(amqp.BasicNack(delivery_tag=message.delivery_tag, requeue=True))
+            else:
+                channel.ack(message.delivery_tag)
+            (message,) = await channel.take()
+        assert int(message.body) == (number if is_requeued else number + 1)
+
+    await scene.repeat(operation, **_FAST)
+
+
+PATTERNS = {
+    "AMQP: publish, requeue and receive again": requeue,
+    "AMQP: publish, reject and receive the dead letter": dead_letter,
+    "AMQP: get, acknowledge and read the depth": get_and_count,
+    **{
+        f"{protocol}: send, receive and acknowledge": partial(confirmed_ack, protocol)
+        for protocol in PROTOCOLS
+        if protocol != "AMQP"
+    },
+    "Worker": worker,
+    "Worker that requeues one message in 20": partial(worker, requeues_every=20),
+    "Worker under a length limit of 2,000": partial(worker, arguments={"x-max-length": 2_000}),
+    "Worker on a full queue": partial(worker, arguments={"x-max-length": _BACKLOG}),
+    "Worker under a limit of 1 MB": partial(worker, arguments={"x-max-length-bytes": 10**6}),
+    "Worker as the single active consumer": partial(
+        worker, arguments={"x-single-active-consumer": True}
+    ),
+}
