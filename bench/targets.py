@@ -99,6 +99,11 @@ SCENARIOS: Mapping[str, Scenario] = {
             Target("by_batches_per_s", ">=", 2_000_000),
         ),
     ),
+    "search": Scenario(
+        "speed of finding one JSON record among 100,000, relative to kcat and jq",
+        (Target("speed_ratio", ">=", 1),),
+        kafka=True,
+    ),
     "unary": Scenario(
         "throughput of 64 plain gRPC stubs, one record per call, through any node",
         (Target("echo_share", ">=", 0.5),),

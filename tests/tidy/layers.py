@@ -168,7 +168,9 @@ LIBRARIES = {
     "node.base.encryption": "cryptography",
     "node.api.auth.providers.sealed_passwords": "cryptography",
     "node.cli.backup.encryption": "cryptography",
-    **dict.fromkeys(_each("node.base.filters", "sns_fields sns_operators sns_policy"), "orjson"),
+    **dict.fromkeys(
+        _each("node.base.filters", "json_body sns_fields sns_operators sns_policy"), "orjson"
+    ),
     "node.base.records": "aiokafka cramjam zstandard",
     "node.base.rpc": "grpc google.rpc",
     "node.base.tls": "cryptography",

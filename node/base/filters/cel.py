@@ -5,6 +5,10 @@
 The language is a subset of CEL, the Common Expression Language. A test of a missing header is
 neither true nor false, and neither is its negation. A record matches only if the result is true.
 
+The filter of a search, which is never stored, can also read a JSON body: `body.items[0].id == 7`.
+Its matches may be deleted, so a comparison of such a field with a constant of another type is
+undecided as well. Otherwise `body.id != "7"` would select every record whose id is a number.
+
 Filters are stored as text and evaluated by partition leaders of any release, so the meaning of a
 stored text must never change. It differs from CEL in two ways:
 
@@ -25,7 +29,8 @@ from string import whitespace
 from struct import Struct
 from typing import Any, NamedTuple, NoReturn
 
-from node.base.work.steps import Steps
+from node.base.filters import json_body
+from node.base.work.steps import Steps, pass_over
 from quorumq.v1 import records_pb2 as pb
 
 FILTER_BYTES_MAX = 1_000
@@ -78,37 +83,54 @@ class FilterError(ValueError):
         self.position = position
 
 
+class BodyTooLarge(Exception):
+    """Reports that a record's match depends on a body that a node cannot parse in one step."""
+
+
 class RecordFilter:
     """Decides whether a record is wanted. The constructor raises FilterError."""
 
-    def __init__(self, expression: str) -> None:
-        parser = _Parser(expression)
+    def __init__(self, expression: str, *, is_search: bool = False) -> None:
+        parser = _Parser(expression, is_search)
         self._test = parser.parse()
         self._searches = parser.searches
+        self._reads_body = parser.reads_body
+        self.reads_headers = parser.reads_headers
 
     def __call__(self, record: pb.Record) -> bool:
         return self._test(_Fields(record)) is True
 
     def steps(self, record: pb.Record) -> Steps[bool]:
-        """Decides in steps, which only a record with long texts needs."""
+        """Decides in steps, which only a record with long texts needs. The filter of a search can
+        raise BodyTooLarge."""
         fields = _Fields(record)
+        is_body_skipped = False
+        if self._reads_body:
+            data = record.value
+            is_quick = json_body.is_quick_to_parse(data)
+            is_body_skipped = not is_quick and json_body.may_have_fields(data)
+            fields.body = json_body.JsonBody(data if is_quick else b"")
+            yield from pass_over(len(data))
         for getter, text in self._searches:
             value = getter(fields)
             if isinstance(value, bytes) and len(value) > _SHORT_BYTES_MAX:
                 fields.found[getter, text] = yield from _search(value, text)
-        return self._test(fields) is True
+        verdict = self._test(fields)
+        if verdict is None and is_body_skipped:
+            raise BodyTooLarge
+        return verdict is True
 
 
 record_filter = lru_cache(maxsize=1_024)(RecordFilter)
 
 
-def stored_form(expression: str) -> str:
+def stored_form(expression: str, *, is_search: bool = False) -> str:
     """Returns the text to store for a new filter, so that `!` binds as tightly as in CEL.
 
     Only comparisons with a negated left side change: `!headers.a == false` becomes `headers.a`.
     Raises FilterError, also if such a comparison is with anything but booleans.
     """
-    parser = _Parser(expression)
+    parser = _Parser(expression, is_search)
     parser.parse()
     for comparison in reversed(parser.negated_comparisons):
         expression = (
@@ -118,10 +140,11 @@ def stored_form(expression: str) -> str:
 
 
 def search_filter(expression: str) -> RecordFilter:
-    """Returns a filter that means what it would in a new subscription. Raises FilterError."""
+    """Returns a filter that means what it would in a new subscription, but may also read the body.
+    Raises FilterError."""
     if len(expression.encode(errors="replace")) > FILTER_BYTES_MAX:
         raise FilterError(FILTER_BYTES_MAX + 1, f"a filter has at most {FILTER_BYTES_MAX} bytes")
-    return RecordFilter(stored_form(expression))
+    return RecordFilter(stored_form(expression, is_search=True), is_search=True)
 
 
 class _NegatedComparison(NamedTuple):
@@ -162,10 +185,11 @@ def _respelled(comparison: _NegatedComparison) -> str:
 class _Fields:
     """Reads each part of a record at most once, however many tests a filter has."""
 
-    __slots__ = ("_headers", "_record", "_unread", "_values", "found")
+    __slots__ = ("_headers", "_record", "_unread", "_values", "body", "found")
 
     def __init__(self, record: pb.Record) -> None:
         self.found: dict[tuple[Getter, bytes], bool] = {}  # the searches that were done in advance
+        self.body: json_body.JsonBody | None = None  # It is parsed when a test needs it.
         self._record = record
         self._unread = iter(record.headers)
         self._headers: dict[str, pb.Header] = {}
@@ -180,6 +204,11 @@ class _Fields:
                 value = self._record.key if self._record.HasField("key") else None
             self._values[name] = value
         return self._values[name]
+
+    def in_body(self, path: json_body.Path) -> object:
+        if self.body is None:
+            self.body = json_body.JsonBody(self._record.value)
+        return self.body.field(path)
 
     def _header(self, name: str) -> object:
         """Returns the decoded value of a header, or _ABSENT if it is missing or malformed."""
@@ -199,6 +228,33 @@ class _Fields:
 def _field(name: str | None) -> Getter:
     """Reads a header, or the key if there is no name."""
     return lambda record: record.value(name)
+
+
+def _body_field(path: json_body.Path, constants: Sequence[Value] = ()) -> Getter:
+    """Reads a field of the body. It counts as absent if its type is that of none of the
+    `constants` that it is compared with. Null compares with every type."""
+    types = {type(constant) for constant in constants}
+    if types & {int, float}:
+        types |= {int, float}
+    takes_any_type = not constants or None in constants
+
+    def getter(record: _Fields) -> object:
+        value = record.in_body(path)
+        if value is json_body.MISSING or value is json_body.UNREACHABLE:
+            return _ABSENT
+        return value if takes_any_type or value is None or type(value) in types else _ABSENT
+
+    return getter
+
+
+def _has_body_field(path: json_body.Path) -> Test:
+    """As in CEL, the test is undecided unless the field's parent exists."""
+
+    def test(record: _Fields) -> bool | None:
+        value = record.in_body(path)
+        return None if value is json_body.UNREACHABLE else value is not json_body.MISSING
+
+    return test
 
 
 def _search(value: bytes, text: bytes) -> Steps[bool]:
@@ -287,9 +343,12 @@ def _tokenize(expression: str) -> list[_Token]:
 class _Parser:
     """Parses by recursive descent, with one method per level. Each raises FilterError."""
 
-    def __init__(self, expression: str) -> None:
+    def __init__(self, expression: str, is_search: bool) -> None:
+        self.reads_body = False
+        self.reads_headers = False
         self.negated_comparisons: list[_NegatedComparison] = []
         self.searches: list[tuple[Getter, bytes]] = []
+        self._is_search = is_search
         self._expression = expression
         self._tokens = _tokenize(expression)
         self._at = 0
@@ -331,25 +390,36 @@ class _Parser:
 
     def _test(self) -> Test:
         if self._accept("has"):
-            self._expect("(")
-            getter = self._header()
-            self._expect(")")
-            return lambda record: getter(record) is not _ABSENT
+            return self._presence()
         first = self._at
-        getter = _field(None) if self._accept("key") else self._header()
+        if path := self._body_path():
+            getter = _body_field(path)
+        else:
+            getter = _field(None) if self._accept("key") else self._header()
         sign = self._next
         if sign.text == ".":
             return self._method(getter)
         if self._accept("in"):
             values = self._values()
             self._note_negation(first, sign, values)
+            getter = _body_field(path, values) if path else getter
             return _field_test(getter, lambda value: any(_is_equal(value, one) for one in values))
         if sign.text in ("==", "!=", *ORDERS):
             self._at += 1
             constant = self._constant()
             self._note_negation(first, sign, [constant])
+            getter = _body_field(path, [constant]) if path else getter
             return _field_test(getter, lambda value: _compared(sign.text, value, constant))
         return _field_test(getter, lambda value: value if isinstance(value, bool) else None)
+
+    def _presence(self) -> Test:
+        self._expect("(")
+        if path := self._body_path():
+            self._expect(")")
+            return _has_body_field(path)
+        getter = self._header()
+        self._expect(")")
+        return lambda record: getter(record) is not _ABSENT
 
     def _note_negation(self, first: int, sign: _Token, constants: list[Value]) -> None:
         """Records the comparison that began at token `first` if `!` precedes it."""
@@ -392,17 +462,57 @@ class _Parser:
 
     def _header(self) -> Getter:
         if not self._accept("headers"):
-            self._refuse("key, headers, has, ! or (")
+            self._refuse(f"key, headers, {'body, ' if self._is_search else ''}has, ! or (")
+        self.reads_headers = True
         if self._accept("["):
             name = self._text("the header's name in quotes")
             self._expect("]")
             return _field(name.decode())
         self._expect(".")
+        return _field(self._name("the header's name"))
+
+    def _body_path(self) -> json_body.Path:
+        """Returns an empty path unless the next field is in the body."""
+        begin = self._next
+        if not self._accept("body"):
+            return ()
+        if not self._is_search:
+            text = "only a search can read the body; a stored filter tests the key and the headers"
+            raise FilterError(begin.position, text)
+        self.reads_body = True
+        path: list[str | int] = []
+        while not self._is_at_method():
+            if self._accept("."):
+                path.append(self._name("the field's name"))
+            elif self._accept("["):
+                path.append(self._subscript())
+                self._expect("]")
+            else:
+                break
+        if not path:
+            raise FilterError(begin.position, "body needs a field, as in body.id or body[0]")
+        return tuple(path)
+
+    def _is_at_method(self) -> bool:
+        """A field may have a method's name, so only the bracket tells them apart."""
+        ahead = [token.text for token in self._tokens[self._at : self._at + 3]]
+        return ahead[::2] == [".", "("]
+
+    def _subscript(self) -> str | int:
+        token = self._next
+        if token.text.isdecimal():
+            self._at += 1
+            return int(token.text)
+        if token.kind != "text":
+            self._refuse("a name in quotes or an index from 0")
+        return self._text("a name in quotes").decode()
+
+    def _name(self, expected: str) -> str:
         token = self._next
         if token.kind != "name":
-            self._refuse("the header's name")
+            self._refuse(expected)
         self._at += 1
-        return _field(token.text)
+        return token.text
 
     def _values(self) -> list[Value]:
         self._expect("[")

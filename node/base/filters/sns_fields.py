@@ -9,11 +9,9 @@ from typing import Any
 
 import orjson
 
+from node.base.filters.json_body import DOCUMENT_BYTES_MAX, is_quick_to_parse
 from node.base.work.steps import Steps, pass_over, slices
 
-# This is the most that SNS allows. Other protocols can publish more, but parsing cannot pause.
-DOCUMENT_BYTES_MAX = 1 << 20
-_CONTAINERS_MAX = 128 << 10  # Arrays and objects take most of that time. 256 KiB can have no more.
 _ROUNDED_MAX = 1e9
 _ITEMS_PER_STEP = 1_000
 
@@ -126,7 +124,7 @@ def _parsed(text: str | bytes) -> Steps[object]:
     if len(text) > DOCUMENT_BYTES_MAX:
         return []
     data = text.encode(errors="replace") if isinstance(text, str) else text
-    if len(data) > 2 * _CONTAINERS_MAX and data.count(b"[") + data.count(b"{") > _CONTAINERS_MAX:
+    if not is_quick_to_parse(data):
         return []
     try:
         document = orjson.loads(text)

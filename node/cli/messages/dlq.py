@@ -3,29 +3,25 @@
 from __future__ import annotations
 
 import sys
-from collections import defaultdict
-from collections.abc import Callable
 from functools import partial
-from heapq import nsmallest
-from itertools import groupby
-from operator import itemgetter
 from typing import Any
 
 import click
 
-from node.base.records.deaths import DEATHS_HEADER, LETTER_PREFIX, parse_deaths, reason_of
 from node.cli.completion import complete_subscription, complete_topic
 from node.cli.framework import failures, option, session
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.impacts import confirm_removal, preparing_question
 from node.cli.framework.listings import limited
 from node.cli.framework.numbers import limit_option
-from node.cli.framework.output import as_dict, record_dict, shown
+from node.cli.framework.output import as_dict, shown
+from node.cli.messages import letter_search
 from node.cli.messages.kept_letters import keepers_of, list_kept, summarize_kept
-from node.cli.messages.merged_reader import MergedReader, read_by_time, warn_of_transactions
-from node.cli.messages.read import MESSAGE_BYTES_MAX
+from node.cli.messages.merged_reader import read_by_time, warn_of_transactions
+from node.cli.messages.search import Search, search_options
+from node.cli.messages.topic_letters import list_unsettled, read_all, read_listed, reader_factory
 from node.cli.nodes.operations import operate, wait_option
-from quorumq import Client, Reader, Record
+from quorumq import Client
 from quorumq.errors import QuorumqError
 from quorumq.v1 import admin_pb2 as pb
 
@@ -66,6 +62,7 @@ _filters = session.options(
         help="Select the dead letter at this position of the dead-letter topic. Repeatable.",
     ),
     click.option("--key", help="Select dead letters with this key."),
+    search_options,
     option.positive("--count", help="Maximum number of dead letters."),
 )
 _kept_by = click.option(
@@ -108,9 +105,14 @@ async def _warn_of_delays(client: Client, topic: str) -> bool:
 @click.argument("dead_letter_topic", shell_complete=complete_topic)
 @limit_option("--count", default=100, help="Maximum number of dead letters to show.")
 @_kept_by
-def list_letters(dead_letter_topic: str, count: int, kept_by: str | None) -> None:
+@search_options
+def list_letters(
+    dead_letter_topic: str, count: int, kept_by: str | None, search: Search | None
+) -> None:
     """List unsettled dead letters, oldest first, with their source and failure reason."""
-    rows, other_count = session.run(partial(_oldest_letters, dead_letter_topic, count, kept_by))
+    rows, other_count = session.run(
+        partial(_oldest_letters, dead_letter_topic, count, kept_by, search=search)
+    )
     if other_count:
         ended = (
             f". The search ended after {count} of them, see --count" if other_count > count else ""
@@ -124,135 +126,23 @@ def list_letters(dead_letter_topic: str, count: int, kept_by: str | None) -> Non
 
 
 async def _oldest_letters(
-    topic: str, count: int, kept_by: str | None, client: Client
+    topic: str, count: int, kept_by: str | None, client: Client, *, search: Search | None = None
 ) -> tuple[list[dict[str, Any]], int]:
     """Returns up to one more than `count` dead letters, and the number of other records."""
-    if keepers := await keepers_of(client, topic, kept_by):
+    keepers = await keepers_of(client, topic, kept_by)
+    if not keepers:
+        await _warn_of_delays(client, topic)
+    if search is not None:
+        return await letter_search.list_matches(client, topic, keepers, search, count + 1), 0
+    if keepers:
         return await list_kept(client, topic, keepers, count + 1), 0
-    await _warn_of_delays(client, topic)
-    open_reader = partial(
-        client.reader,
-        topic,
-        follow=False,
-        max_message_bytes=MESSAGE_BYTES_MAX,
-        timeout_ms=int(session.current_settings().timeout_s * 1000),
-    )
-    if (listing := await _list_unsettled(client, topic, count + 1)) is None:
+    open_reader = reader_factory(client, topic)
+    if (listing := await list_unsettled(client, topic, count + 1)) is None:
         async with read_by_time(client, open_reader(), open_reader) as reader:
-            return await _read_all(reader, count + 1)
+            return await read_all(reader, count + 1)
     letters, other_count = listing
     await warn_of_transactions(client, topic)
-    return await _read_listed(open_reader, letters, count + 1), other_count
-
-
-async def _list_unsettled(
-    client: Client, topic: str, count: int
-) -> tuple[list[pb.ListedDeadLetter], int] | None:
-    """Returns the first `count` dead letters of each partition, and the number of other records.
-
-    Returns None if a partition cannot list them, because its leader is missing or not upgraded.
-    """
-    letters = defaultdict[int, list[pb.ListedDeadLetter]](list)
-    other_count = 0
-    token = ""
-    while True:
-        page = await client.admin.summarize_dead_letters(
-            topic, max_records=1, page_token=token, list_letters=True
-        )
-        counted = page.ungrouped_records + sum(group.record_count for group in page.groups)
-        is_fully_listed = counted == len(page.letters)
-        if not is_fully_listed or any(part.HasField("error") for part in page.scanned):
-            return None
-        for letter in page.letters:
-            letters[letter.partition].append(letter)
-        other_count += page.other_records
-        token = page.next_page_token
-        if token and len(letters[page.scanned[-1].partition]) >= count:
-            token = await _token_after(client, topic, page.scanned[-1].partition)
-        # An ordinary topic, given by mistake, may be too long to be read to its end.
-        if not token or other_count >= count:
-            return [one for found in letters.values() for one in found[:count]], other_count
-
-
-async def _token_after(client: Client, topic: str, partition: int) -> str:
-    """Returns the token that skips the rest of a partition, or none if it is the last one."""
-    # This module is slow to import, and most listings do not need it.
-    from node.delivery.subscriptions.partition_pages import encode_page_token
-
-    (described,) = (await client.admin.metadata(topic)).topics
-    return encode_page_token(partition + 1, 0) if partition + 1 < described.partition_count else ""
-
-
-async def _read_listed(
-    open_reader: Callable[..., Reader], letters: list[pb.ListedDeadLetter], count: int
-) -> list[dict[str, Any]]:
-    """Returns the records of the `count` oldest listed dead letters, which the listing lacks."""
-    rows = list[dict[str, Any]]()
-    for partition, group in groupby(letters, lambda letter: letter.partition):
-        wanted = {letter.offset: letter for letter in group}
-        async with open_reader(partitions=[partition], start=min(wanted)) as records:
-            last = max(wanted)
-            async for record in records:
-                if record.offset in wanted and (row := _letter_dict(record)):
-                    source = wanted[record.offset]
-                    row["topic"] = source.source_topic
-                    rows.append(row | {"subscription": source.source_subscription})
-                if record.offset >= last:
-                    break
-        rows = nsmallest(count, rows, key=itemgetter("append_time_ms"))
-    return rows
-
-
-async def _read_all(reader: Reader | MergedReader, count: int) -> tuple[list[dict[str, Any]], int]:
-    """Reads the topic itself, as a fallback for `_list_unsettled`. This includes settled dead
-    letters, and waits for partitions that have no leader."""
-    rows = list[dict[str, Any]]()
-    other_count = 0
-    async for batch in reader.batches():
-        for record in batch:
-            if row := _letter_dict(record):
-                rows.append(row)
-            else:
-                other_count += 1
-            if count in (len(rows), other_count):
-                return rows, other_count
-    return rows, other_count
-
-
-def _letter_dict(record: Record) -> dict[str, Any] | None:
-    """Returns the record's fields with the broker's notes, or None if it is not a dead letter."""
-    notes = {
-        header.name.removeprefix(LETTER_PREFIX).replace("-", "_"): header.value
-        for header in record.headers
-        if header.name.startswith(LETTER_PREFIX)
-    } or _death_notes(record)
-    if not notes:
-        return None
-    row = record_dict(record)
-    del row["topic"]
-    renamed = {"partition": "source_partition", "offset": "source_offset"}
-    return row | {renamed.get(name, name): value for name, value in notes.items()}
-
-
-def _death_notes(record: Record) -> dict[str, Any]:
-    """Describes a record that came through an exchange in the terms of a dead-letter topic."""
-    value = next((one.value for one in record.headers if one.name == DEATHS_HEADER), None)
-    if not isinstance(value, bytes) or (history := parse_deaths(value)) is None:
-        return {}
-    death = history.deaths[0]
-    origin = history.origin
-    notes = {
-        "reason": reason_of(history),
-        "queue": death.queue,
-        "topic": origin.topic or death.queue,
-        "last_at_ms": origin.at_ms or death.first_at_ms,
-    }
-    if origin.topic:
-        notes["subscription"] = origin.subscription
-        notes["attempts"] = origin.failed_attempts
-        notes["partition"] = origin.partition
-        notes["offset"] = origin.offset
-    return notes
+    return await read_listed(open_reader, letters, count + 1), other_count
 
 
 @command.command("summary")
@@ -264,11 +154,19 @@ def _death_notes(record: Record) -> dict[str, Any]:
 )
 @option.text("--page-token", help="Continue the summary that printed this token.")
 @_kept_by
-def summary(dead_letter_topic: str, kept_by: str | None, **paging: Any) -> None:
+@search_options
+def summary(
+    dead_letter_topic: str, kept_by: str | None, search: Search | None, **paging: Any
+) -> None:
     """Count unsettled dead letters by source and failure reason."""
+    if search is not None and paging["page_token"]:
+        raise click.UsageError("--page-token cannot be combined with --filter")
 
     async def work(client: Client) -> pb.SummarizeDeadLettersResponse:
-        if keepers := await keepers_of(client, dead_letter_topic, kept_by):
+        keepers = await keepers_of(client, dead_letter_topic, kept_by)
+        if search is not None:
+            return await letter_search.summarize(client, dead_letter_topic, keepers, search)
+        if keepers:
             return await summarize_kept(client, dead_letter_topic, keepers)
         await _warn_of_delays(client, dead_letter_topic)
         return await client.admin.summarize_dead_letters(dead_letter_topic, **paging)
@@ -340,12 +238,17 @@ def purge(**given: Any) -> None:
     _redrive_or_purge(discard=True, **given)
 
 
-def _confirm_move(request: pb.RedriveRequest, topic: str, *, is_delayed: bool, yes: bool) -> None:
+def _confirm_move(
+    request: pb.RedriveRequest, topic: str, *, is_delayed: bool, is_divided: bool, yes: bool
+) -> None:
     """A purge needs consent, which is added to the request. A redrive removes nothing, and asks
     only at a terminal, about live messages."""
     risk = ", which may be live messages" if is_delayed else ""
-    if request.discard:
-        question = f"Delete dead letters of {topic}{risk}?"
+    question = f"Delete dead letters of {topic}{risk}?"
+    if request.discard and is_divided:  # No preview takes so many positions, but they limit it.
+        effect = f"This deletes up to {len(request.selection.records):,} messages"
+        session.confirm(yes, _PURGING, question, effect=effect)
+    elif request.discard:
         request.consent = confirm_removal(yes, _PURGING, question, redrive=request)
     elif is_delayed and sys.stdin.isatty():
         session.confirm(yes, "", f"Redrive dead letters of {topic}{risk}?")
@@ -364,6 +267,17 @@ def _keeper(topic: str, filters: dict[str, Any]) -> str:
     return keepers[0] if keepers else ""
 
 
+def _check_filters(filters: dict[str, Any]) -> None:
+    """Raises click.UsageError."""
+    for name in ("topic", "subscription", "reason"):
+        if filters[name] == "":  # on the wire this means all of them
+            raise click.UsageError(f"--{name} is empty")
+    if filters.get("unsettled_in") == "" or "" in (filters.get("destination") or ()):
+        raise click.UsageError("--unsettled-in and --to need names that are not empty")
+    if filters["subscription"] is not None and filters["topic"] is None:
+        raise click.UsageError("--subscription needs --topic: each topic has its own")
+
+
 def _redrive_or_purge(
     dead_letter_topic: str,
     *,
@@ -372,15 +286,10 @@ def _redrive_or_purge(
     discard: bool = False,
     yes: bool,
     wait: bool,
+    search: Search | None,
     **filters: Any,
 ) -> None:
-    for name in ("topic", "subscription", "reason"):
-        if filters[name] == "":  # on the wire this means all of them
-            raise click.UsageError(f"--{name} is empty")
-    if filters.get("unsettled_in") == "" or "" in (filters.get("destination") or ()):
-        raise click.UsageError("--unsettled-in and --to need names that are not empty")
-    if filters["subscription"] is not None and filters["topic"] is None:
-        raise click.UsageError("--subscription needs --topic: each topic has its own")
+    _check_filters(filters)
     key = filters["key"]
     records = [
         session.parse_number_pair(text, form="PARTITION:OFFSET") for text in filters["records"]
@@ -388,6 +297,10 @@ def _redrive_or_purge(
     with preparing_question(yes or dry_run or not discard, _PURGING):
         keeper = _keeper(dead_letter_topic, filters)
         is_delayed = session.run(lambda client: _warn_of_delays(client, dead_letter_topic))
+        if search is not None:
+            find = partial(letter_search.positions, dead_letter_topic, search, discard=discard)
+            queue = filters.get("unsettled_in") or ""
+            records = session.run(partial(find, named=records, kept_by=keeper, unsettled_in=queue))
     request = pb.RedriveRequest(
         source_topic=filters["topic"],
         source_subscription=filters["subscription"],
@@ -411,9 +324,17 @@ def _redrive_or_purge(
         request.selection.CopyFrom(selection)
     else:
         request.dead_letter_topic = dead_letter_topic
-    _confirm_move(request, dead_letter_topic, is_delayed=is_delayed, yes=yes or dry_run)
+    is_divided = search is not None and len(records) > letter_search.SELECTED_RECORDS_MAX
+    if is_divided and not wait:
+        raise click.UsageError("--no-wait cannot be used, because so many matches go in parts")
+    _confirm_move(
+        request, dead_letter_topic, is_delayed=is_delayed, is_divided=is_divided, yes=yes or dry_run
+    )
 
     if dry_run:
         verb = "deleted" if discard else "redriven"
         print(f"dry run: matching dead letters are counted, and none is {verb}", file=sys.stderr)
-    operate(lambda client: client.admin._start_redrive(request), wait=wait)
+    if is_divided:
+        letter_search.redrive_in_parts(request)
+    else:
+        operate(lambda client: client.admin._start_redrive(request), wait=wait)

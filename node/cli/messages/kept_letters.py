@@ -49,12 +49,13 @@ async def list_kept(
                 break
     found.sort(key=lambda pair: pair[0].append_time_ms)
     return [
-        await _letter_dict(client, topic, browsed) | {"subscription": keeper}
-        for browsed, keeper in found[:count]
+        await kept_letter_dict(client, topic, keeper, browsed) for browsed, keeper in found[:count]
     ]
 
 
-async def _letter_dict(client: Client, topic: str, browsed: pb.BrowsedRecord) -> dict[str, Any]:
+async def kept_letter_dict(
+    client: Client, topic: str, keeper: str, browsed: pb.BrowsedRecord
+) -> dict[str, Any]:
     if browsed.HasField("record"):
         record = record_of(
             browsed.record,
@@ -69,6 +70,7 @@ async def _letter_dict(client: Client, topic: str, browsed: pb.BrowsedRecord) ->
         "reason": browsed.dead_letter_reason,
         "attempts": browsed.failed_attempts,
         "last_at_ms": browsed.given_up_at_ms,
+        "subscription": keeper,
     }
 
 

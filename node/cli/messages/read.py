@@ -22,7 +22,7 @@ from node.cli.framework.output import ItemPrinter, json_line, record_dict, shown
 from node.cli.framework.session import current_settings, failed, run
 from node.cli.messages.key_partitions import with_chosen_hash
 from node.cli.messages.merged_reader import MergedReader, read_by_time, warn_of_transactions
-from node.cli.messages.search import SCAN_RECORDS, Search, parse_filter, parse_offsets
+from node.cli.messages.search import SCAN_RECORDS, TopicSearch, parse_filter, parse_offsets
 from node.protocols.activemq.openwire.errors import MalformedFrame
 from node.protocols.activemq.openwire.primitive_maps import read_body
 from quorumq import Client, ConsumedRecord, Reader, Record, Start, Time
@@ -107,7 +107,8 @@ start_option = partial(
     "wanted",
     callback=parse_filter,
     metavar="EXPRESSION",
-    help='Print only records that match, as in a subscription: headers.type == "order".',
+    help="Print only records that match this condition on the key, the headers or a JSON body,"
+    " such as body.customer.id == 7.",
 )
 @option.positive(
     "--scan-max",
@@ -147,7 +148,7 @@ def command(
         partitions = tuple(offsets)
     search = None
     if wanted is not None:
-        search = Search(wanted, scan_max or (None if given["follow"] else SCAN_RECORDS))
+        search = TopicSearch(wanted, scan_max or (None if given["follow"] else SCAN_RECORDS))
     settings = current_settings()
     printer = Printer(VALUE if value_only else settings.output)
 
@@ -185,7 +186,7 @@ async def _print_records(
     reader: Reader | MergedReader,
     printer: Printer,
     count: int | None,
-    search: Search | None,
+    search: TopicSearch | None,
 ) -> failures.CommandFailed | None:
     """Returns the failure of the last record that could not be read."""
     trouble: failures.CommandFailed | None = None
@@ -203,8 +204,7 @@ async def _print_records(
             continue
         if batch is None:
             break
-        records = batch.records()
-        records = records[:left] if search is None else search.matches(records, left)
+        records = batch.records()[:left] if search is None else search.matches(batch, left)
         await printer.learn_key_hash(client, records)
         printer.print(records)
         left = None if left is None else left - len(records)

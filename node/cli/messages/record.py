@@ -13,11 +13,13 @@ from node.cli.framework.groups import CommandGroup
 from node.cli.framework.listings import limited
 from node.cli.framework.numbers import limit_option
 from node.cli.framework.output import as_dict, record_dict, shown_time
-from node.cli.framework.session import change, current_output, parse_number_pair, run
+from node.cli.framework.session import change, current_output, parse_number_pair, run, yes_option
 from node.cli.messages.merged_reader import warn_of_transactions
+from node.cli.messages.queue_search import cancel_matches, matching
 from node.cli.messages.read import readable_value, start_option
+from node.cli.messages.search import Search, search_options
 from node.cli.nodes.disk_space import warn_of_holders
-from node.cli.resources.subscriptions import queue_or_subscription_arguments, subscription_arguments
+from node.cli.resources.subscriptions import queue_or_subscription_arguments
 from quorumq import Client
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.messaging_pb2 import SETTLEMENT_OUTCOME_NOT_FOUND
@@ -95,6 +97,7 @@ def get(topic: str, partition: int, offset: int, value_only: bool) -> None:
     metavar="CONDITION",
     help="Show only records that match this SQL-92 condition on headers.",
 )
+@search_options
 @limit_option("--count", default=100, help="Show at most this many records.")
 def browse(
     topic: str,
@@ -102,6 +105,7 @@ def browse(
     states: tuple[str, ...],
     key: str | None,
     header: str | None,
+    search: Search | None,
     count: int,
     **given: Any,
 ) -> None:
@@ -116,14 +120,15 @@ def browse(
 
     async def work(client: Client) -> list[pb.BrowsedRecord]:
         found: list[pb.BrowsedRecord] = []
-        async for record in client.admin.browse_records(
+        records = client.admin.browse_records(
             topic,
             subscription,
             states=[_STATES[state] for state in states],
             key=None if key is None else key.encode(),
             header=(name, value.encode() if equals else None) if header else None,
             **given,
-        ):
+        )
+        async for record in records if search is None else matching(client, topic, records, search):
             found.append(record)
             if len(found) > count:
                 return found
@@ -131,7 +136,10 @@ def browse(
         await warn_of_transactions(client, topic, None if partition is None else [partition])
         return found
 
-    rows = [_browsed_dict(record) for record in limited(run(work), count, "--count")]
+    found = run(work)
+    if search is not None:
+        search.report()
+    rows = [_browsed_dict(record) for record in limited(found, count, "--count")]
     current_output().items(rows, _BROWSE_COLUMNS)
 
 
@@ -142,22 +150,38 @@ def _browsed_dict(browsed: pb.BrowsedRecord) -> dict[str, Any]:
 
 
 @command.command("cancel")
-@subscription_arguments
+@queue_or_subscription_arguments
 @click.argument("positions", nargs=-1, metavar="[PARTITION:OFFSET]...")
 @option.repeated("--dedup-id", "dedup_ids", help="Cancel the record with this dedup_id.")
+@search_options
+@option.flag("--dry-run", help="With --filter, list the matching records without cancelling them.")
+@yes_option
 def cancel(
     topic: str,
     subscription: str,
     positions: tuple[str, ...],
     dedup_ids: tuple[str, ...],
+    search: Search | None,
+    dry_run: bool,
+    yes: bool,
 ) -> int:
     """Cancel delivery of records in a queue subscription.
 
     The records remain in the topic for other subscriptions and readers. A consumer that is already
     processing one is not interrupted. The exit code is 3 if a record was not found.
+
+    With --filter, the command searches the whole queue first, and asks before it cancels.
     """
+    if search is not None:
+        if positions or dedup_ids:
+            raise click.UsageError("--filter cannot be combined with positions or --dedup-id")
+        matches = cancel_matches(topic, subscription, search, dry_run=dry_run, yes=yes)
+        current_output().messages(matches, _CANCEL_COLUMNS[:2] if dry_run else _CANCEL_COLUMNS)
+        return failures.OK if matches else failures.NOT_FOUND
+    if dry_run:
+        raise click.UsageError("--dry-run needs --filter")
     if not positions and not dedup_ids:
-        raise click.UsageError("give records as PARTITION:OFFSET, or --dedup-id")
+        raise click.UsageError("give records as PARTITION:OFFSET, or --dedup-id or --filter")
     wanted = [parse_number_pair(position, form="PARTITION:OFFSET") for position in positions]
 
     async def work(client: Client) -> list[pb.CancelResult]:

@@ -33,21 +33,8 @@ def operate(start: Callable[[Client], Awaitable[pb.Operation]], *, wait: bool) -
     request. Raises CommandFailed if it fails or is cancelled."""
 
     async def work(client: Client) -> pb.Operation:
-        last = await start(client)
-        if not wait:
-            return last
-        print(f"operation {last.operation_id}", file=sys.stderr)
-        last_line = ""
-        async with TaskGroup("operation") as tasks:
-            tasks.start(_print_progress(client, last), name="progress")
-            async for operation in _updates(client, last.operation_id):
-                last = operation
-                line = _status_line(operation)
-                if line != last_line:
-                    print(shown_name(line), file=sys.stderr)
-                last_line = line
-            tasks.cancel()
-        return last
+        started = await start(client)
+        return await follow(client, started) if wait else started
 
     operation = change(work)
     show_operation(operation)
@@ -56,6 +43,22 @@ def operate(start: Callable[[Client], Awaitable[pb.Operation]], *, wait: bool) -
         raise failures.CommandFailed(reason, operation.error.message)
     if operation.state == pb.OPERATION_STATE_CANCELLED:
         raise failures.CommandFailed("CANCELLED", "another request ended the operation")
+
+
+async def follow(client: Client, started: pb.Operation) -> pb.Operation:
+    """Prints the progress of an operation, and returns its final state."""
+    print(f"operation {started.operation_id}", file=sys.stderr)
+    last = started
+    last_line = ""
+    async with TaskGroup("operation") as tasks:
+        tasks.start(_print_progress(client, started), name="progress")
+        async for last in _updates(client, started.operation_id):
+            line = _status_line(last)
+            if line != last_line:
+                print(shown_name(line), file=sys.stderr)
+            last_line = line
+        tasks.cancel()
+    return last
 
 
 async def _print_progress(client: Client, operation: pb.Operation) -> None:

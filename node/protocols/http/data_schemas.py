@@ -121,6 +121,9 @@ DATA_SCHEMAS: dict[str, JsonObject] = {
         ("records", "next_offsets", "more", "errors"),
         scanned_records=described(COUNT, "With a filter: how many records were examined."),
         scanned_until_ms=described(COUNT, "With a filter: the append time of the last of them."),
+        unsearched_records=described(
+            COUNT, "With a filter: how many of them have a JSON body that is too large to search."
+        ),
         records=described(_array(schema_reference("StoredRecord")), "By append time."),
         held_back_partitions=described(
             _array(PARTITION), "Those in which an open transaction hides further records."

@@ -17,7 +17,7 @@ from functools import partial
 from node.api.broker import BrokerApi
 from node.api.context import RequestContext
 from node.api.records import decode_delivery
-from node.base.filters.cel import FilterError, RecordFilter, search_filter
+from node.base.filters.cel import BodyTooLarge, FilterError, RecordFilter, search_filter
 from node.base.key_hash_text import KEY_HASH_NAMES
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.work.steps import completed
@@ -182,12 +182,18 @@ class _RecordPage:
             return {"records": records_json(self.topic, self.deliveries, query.encoding)}
         matches = []
         scanned = 0
+        unsearched = 0
         for delivery in self.deliveries:
             for delivered in decode_delivery(delivery):
                 scanned += 1
-                if completed(query.filter.steps(delivered.record)):
-                    matches.append(record_json(self.topic, delivery, delivered, query.encoding))
+                try:
+                    if completed(query.filter.steps(delivered.record)):
+                        matches.append(record_json(self.topic, delivery, delivered, query.encoding))
+                except BodyTooLarge:
+                    unsearched += 1
         search = {"records": matches, "scanned_records": scanned}
+        if unsearched:
+            search["unsearched_records"] = unsearched
         if self.deliveries:
             search["scanned_until_ms"] = self.deliveries[-1].append_time_ms
         return search

@@ -190,6 +190,18 @@ async def test_a_filter_finds_records_in_rounds(console, client, cluster):
     assert rest.err == "found 1 of 18,866 records, and reached the end\n"
 
 
+async def test_a_filter_reads_bodies_and_names_what_it_has_skipped(console, client):
+    await client.admin.create_topic("carts", partitions=1)
+    crowded = b'{"id": 7, "lines": [%b[]]}' % (b"[]," * 140_000)
+    for body in (b'{"id": 7, "is": "wanted"}', b'{"id": 8}', b"\xff", crowded):
+        await client.send("carts", body)
+    await console.open("topics/carts/records?start=oldest")
+    await console.main.get_by_label("Filter").fill("body.id == 7")
+    await console.press("Search", console.main)
+    await console.shows("Some JSON bodies are too large to search here.")
+    await expect(console.row("Records", "id")).to_have_text([re.compile("wanted")])
+
+
 async def test_a_consumer_group_is_deleted(console, client, cluster):
     def commit(group):
         consumer = Consumer({"bootstrap.servers": cluster.kafka_bootstrap, "group.id": group})

@@ -125,5 +125,6 @@ def test_confirmations(monkeypatch, discard, is_delayed, is_terminal, question):
     monkeypatch.setattr("sys.stdin.isatty", lambda: is_terminal)
     monkeypatch.setattr(click, "confirm", lambda text, **_: asked.append(text))
     monkeypatch.setattr(impacts, "run", lambda _work: PolicyImpact())
-    dlq._confirm_move(RedriveRequest(discard=discard), "work", is_delayed=is_delayed, yes=False)
+    request = RedriveRequest(discard=discard)
+    dlq._confirm_move(request, "work", is_delayed=is_delayed, is_divided=False, yes=False)
     assert asked == ([question] if question else [])

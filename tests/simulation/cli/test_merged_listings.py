@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from node.api.admin import dead_letter_summary
-from node.cli.messages import dlq, merged_reader
+from node.cli.messages import merged_reader, topic_letters
 from quorumq.v1.messaging_pb2 import PartitionGrowth
 from tests.conformance.delivery_backends import with_backend
 
@@ -52,7 +52,7 @@ def test_a_partition_with_many_dead_letters_does_not_hide_the_others(monkeypatch
                     await client.send("t", b"job", partition=number % 2)
                     (await anext(consumer)).dead_letter(reason="broken")
                     await anext(letters)
-            listed, _ = await dlq._list_unsettled(client, "dead", 2)
+            listed, _ = await topic_letters.list_unsettled(client, "dead", 2)
             assert [(it.partition, it.offset) for it in listed] == [(0, 0), (0, 1), (1, 0), (1, 1)]
 
     with_backend.run(scenario, nodes=1)

@@ -5,17 +5,20 @@ import { link } from "./page.js";
 import { notice } from "./states.js";
 
 const POSITIONS_SHOWN = 8;
+const UNSEARCHED =
+  "Some JSON bodies are too large to search here. The command line's --filter searches them too.";
 
 /** Says how much a scan has read and what it skipped, and offers to continue it.
  * @param {ReturnType<typeof import("../lib/scan.js").useScan>} query
  * @param {import("../lib/ui.js").Content} ending Describes a scan that is complete. */
 export function scanFooter({ data: scan, busy, more }, ending) {
   if (!scan) return undefined;
-  const { skipped, heldBack } = scan.omissions;
+  const { skipped, heldBack, hasUnsearched } = scan.omissions;
   const [first] = skipped.values();
   const complete = first || heldBack.size ? "No others can be read now." : ending;
   return html`${first && notice("warning", `${plural(skipped.size, "partition")} could not be read: ${first}`)}
     ${heldBack.size > 0 && heldBackNotice([...heldBack])}
+    ${hasUnsearched && notice("warning", UNSEARCHED)}
     <footer>
       <span class="muted">Read ${plural(scan.scanned, "record")}. ${scan.done ? complete : `There are more. ${stop(scan.stoppedAt)}`}</span>
       ${!scan.done && html`<button type="button" class="small" aria-busy=${busy} onClick=${more}>Read more</button>`}

@@ -8,7 +8,7 @@ import { QueryForm, queryKey } from "./query-form.js";
 /** @import { Content } from "../lib/ui.js" */
 /** @typedef {{partitions: number, newest?: boolean, search?: string, keep?: string[], children?: Content}} Props */
 
-const FILTER_HINT = 'Filter, such as headers.type == "order"';
+const FILTER_HINT = "Filter, such as body.customer.id == 7";
 const STARTS = { oldest: "From the oldest", offset: "From an offset", time: "From a time" };
 
 /** Returns the chosen start as the query parameters of a read.

@@ -16,6 +16,8 @@ export class Omissions {
   /** The partitions in which an open transaction hides further records.
    * @type {Set<number>} */
   heldBack = new Set();
+  /** Whether a filter has met a JSON body that is too large for a node to search. */
+  hasUnsearched = false;
 }
 
 /** Divides partitions among cursors.
@@ -78,6 +80,7 @@ export class Cursor {
       records.push(await withBody(fromDataApi(it), it.protocol_data_base64));
     }
     this.#advance(page);
+    if (page.unsearched_records) this.#omissions.hasUnsearched = true;
     this.done = !page.more || !this.offsets.size || pairsOf(this.offsets).join() === before;
     // The node does not know the ends, and may have read beyond some of them.
     const passed = this.#ends ? remaining - this.#remaining() : Infinity;

@@ -6,7 +6,7 @@ import sys
 import orjson
 import pytest
 
-from node.base.filters.sns_fields import DOCUMENT_BYTES_MAX
+from node.base.filters.json_body import DOCUMENT_BYTES_MAX
 from node.base.filters.sns_policy import (
     FilteredMessage,
     FilterPolicy,

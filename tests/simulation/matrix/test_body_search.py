@@ -1,0 +1,25 @@
+"""Tests that a search reads the JSON body that each protocol has stored."""
+
+import json
+
+import pytest
+
+from node.api.context import RequestContext
+from node.base.filters.cel import search_filter
+from quorumq.v1.admin_pb2 import BrowseRecordsRequest
+from tests.simulation.matrix import creators
+from tests.simulation.matrix.clients import with_every_client
+from tests.simulation.matrix.senders import SENDERS
+
+
+@pytest.mark.longer
+@with_every_client
+async def test_the_body_of_every_sender_is_searched(clients):
+    queue = await creators.openwire(clients, "q")
+    for number, send in enumerate(SENDERS):
+        await send(clients, queue, json.dumps({"id": number, "to": "Zoë 🙂"}, ensure_ascii=False))
+    request = BrowseRecordsRequest(topic=queue.topic, subscription=queue.subscription)
+    page = await clients.api.admin.browse_records(request, RequestContext())
+    for number, send in enumerate(SENDERS):
+        wanted = search_filter(f"body.id == {number} && body.to == 'Zoë 🙂'")
+        assert [wanted(one.record) for one in page.records].count(True) == 1, send
