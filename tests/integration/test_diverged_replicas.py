@@ -65,7 +65,8 @@ async def test_the_node_is_rebuilt_and_its_records_can_be_read(changes_catalog):
             aside = (await nodes(client))[3].set_aside[-1]
             events = await client.admin.list_events(topic="orders", operation="DivergedReplica")
         assert [event.messages for event in events] == [20]
-        assert any("the catalog" in one for one in aside.findings) == changes_catalog
+        if changes_catalog:  # The cluster's own entries can make the catalog diverge in any case.
+            assert any("the catalog" in one for one in aside.findings)
         health = await quorumq(cluster, "cluster", "health")
         for report in (health.out + health.err, cluster.nodes[3].log_path.read_text()):
             assert "default/orders partition 0: node 3 had the log entries" in report
