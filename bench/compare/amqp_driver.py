@@ -96,9 +96,7 @@ class RabbitmqAmqpNodes:
 
     async def restart(self, url: str) -> None:
         indexes = [self.urls.index(url)]
-        await start_rabbitmq_nodes(
-            self.installation, self.folder, indexes, self.restarted, mqtt=False
-        )
+        await start_rabbitmq_nodes(self.installation, self.folder, indexes, self.restarted)
 
     async def recovered(self, queue: str) -> None:
         # A replica answers no query while it replays its log.
@@ -162,7 +160,7 @@ class DrivenQueue:
     url: str
     name: str
 
-    async def run(self, command: str, **flags: float) -> ClientReport:
+    async def run(self, command: str, **flags: float | str) -> ClientReport:
         """Raises ClusterFailed if a message was refused, lost or duplicated."""
         arguments = [f"-{flag}={value}" for flag, value in flags.items()]
         process = await asyncio.create_subprocess_exec(
@@ -200,12 +198,12 @@ class AmqpDriver:
         return [connector("amqp", url) for url in self.nodes.urls]
 
     @asynccontextmanager
-    async def queue(self, *, limited: bool = False) -> AsyncIterator[DrivenQueue]:
-        """Declares a quorum queue with three replicas, and deletes it on exit. A `limited` queue
-        has a delivery limit and a message TTL."""
+    async def queue(self, *, kind: str = "", other: str = "") -> AsyncIterator[DrivenQueue]:
+        """Declares a quorum queue with three replicas, and deletes it on exit. `kind` selects
+        further arguments from `queueKinds` in main.go, and `other` names a dead-letter queue."""
         name = uuid4().hex
         anywhere = DrivenQueue(self._program, self.name, self.nodes.urls[0], name)
-        await anywhere.run("declare", limited=limited)
+        await anywhere.run("declare", kind=kind, other=other)
         queue = DrivenQueue(self._program, self.name, await self.nodes.leader_url(name), name)
         yield queue
         await queue.run("delete")

@@ -98,12 +98,12 @@ async def _publish(
 @dataclass
 class AmqpDrain(WorkerDrain):
     unit: str = "messages/s"
-    limited: bool = False
+    kind: str = ""
     suffix: str = ""  # of the commands of another AMQP version
 
     async def timed_drain(self, driver: NamedDriver, jobs: int) -> tuple[int, float]:
         assert isinstance(driver, AmqpDriver)
-        async with filled_queue(driver, jobs, limited=self.limited, suffix=self.suffix) as queue:
+        async with filled_queue(driver, jobs, kind=self.kind, suffix=self.suffix) as queue:
             driver.cpu.start()
             report = await self.consume(queue, jobs)
             driver.cpu.stop(jobs)
@@ -142,7 +142,7 @@ def amqp_workloads() -> list[ComparedWorkload]:
         BulkPublish(),
         one_consumer(),
         sixteen_workers(),
-        AmqpDrain("16-workers-limits", limits, 16, 1, limited=True),
+        AmqpDrain("16-workers-limits", limits, 16, 1, kind="limited"),
         PollingDrain("get", "basic.get and ack", 1, None),
         Amqp10Publish(),
         Amqp10Drain("consume-1.0", "AMQP 1.0: consume and accept, credit 100", 1, 100),
@@ -154,9 +154,9 @@ def amqp_workloads() -> list[ComparedWorkload]:
 
 @asynccontextmanager
 async def filled_queue(
-    driver: AmqpDriver, messages: int, *, limited: bool = False, suffix: str = ""
+    driver: AmqpDriver, messages: int, *, kind: str = "", suffix: str = ""
 ) -> AsyncIterator[DrivenQueue]:
-    async with driver.queue(limited=limited) as queue:
+    async with driver.queue(kind=kind) as queue:
         await queue.run(f"publish{suffix}", messages=messages, window=UNCONFIRMED_MAX)
         yield queue
 

@@ -21,10 +21,13 @@ from bench.compare.install import (
     AMQP_PROTOCOL,
     FLOOR,
     KAFKA_PROTOCOL,
+    MANAGEMENT_PATTERNS,
     MIRROR_MAKER,
     MQTT_PROTOCOL,
     PEERS,
     REDIS_PROTOCOL,
+    SET_UP_LIKE,
+    SQS_PATTERNS,
     STEADY_COMPARISONS,
     amqp_client_program,
     broker_folder,
@@ -35,6 +38,8 @@ from bench.compare.kafka_cluster import kafka_cluster
 from bench.compare.listener_nodes import ListenerNodes
 from bench.compare.mqtt_driver import mqtt_drivers
 from bench.compare.native_driver import QuorumqDriver
+from bench.compare.patterns.management import ManagementDriver, managed_rabbitmq
+from bench.compare.patterns.sqs import SqsDriver, elasticmq
 from bench.compare.rabbitmq_cluster import rabbitmq_cluster, rabbitmq_pids
 from bench.compare.redis_driver import ListenerDriver, replicated_redis
 from bench.compare.steady_driver import steady_peer, steady_quorumq
@@ -50,6 +55,7 @@ async def compared_drivers(
     peer: str, cache: Path, checkout: Path | None
 ) -> AsyncIterator[list[NamedDriver]]:
     """Yields the drivers, quorumq's first. The nodes of `checkout` replace those of the peer."""
+    peer = SET_UP_LIKE.get(peer, peer)
     if peer in PEERS:
         sys.path.insert(0, str(client_folder(peer, cache)))
     with TemporaryDirectory(prefix=f"bench-{peer}-") as folder:
@@ -75,7 +81,9 @@ def _cluster(peer: str, environment: Mapping[str, str]) -> LaunchedCluster:
     return LaunchedCluster(
         nodes=NODES,
         kafka=peer == KAFKA_PROTOCOL,
-        amqp=peer == AMQP_PROTOCOL,
+        amqp=peer in (AMQP_PROTOCOL, MANAGEMENT_PATTERNS),
+        http=peer == MANAGEMENT_PATTERNS,
+        sqs=peer == SQS_PATTERNS,
         redis=peer == REDIS_PROTOCOL,
         activemq=peer == ACTIVEMQ_PROTOCOL,
         mqtt=peer == MQTT_PROTOCOL,
@@ -99,6 +107,11 @@ async def _quorumq_driver(
             yield AmqpDriver(amqp_client_program(cache), QuorumqAmqpNodes(cluster))
         elif peer == REDIS_PROTOCOL:
             yield ListenerDriver(cluster)
+        elif peer == SQS_PATTERNS:
+            yield SqsDriver("quorumq", cluster.sqs_urls[1], CpuMeter(cluster.pids.values))
+        elif peer == MANAGEMENT_PATTERNS:
+            urls = cluster.http_urls[1], f"http://{cluster.metrics[1]}"
+            yield ManagementDriver("quorumq", *urls, CpuMeter(cluster.pids.values))
         else:
             yield QuorumqDriver(cluster, subscribed=peer != FLOOR)
 
@@ -116,6 +129,12 @@ async def _peer_drivers(peer: str, cache: Path, folder: Path) -> AsyncIterator[l
     elif peer == AMQP_PROTOCOL:
         async with rabbitmq_nodes(broker_folder(peer, cache), folder) as nodes:
             yield [AmqpDriver(amqp_client_program(cache), nodes)]
+    elif peer == SQS_PATTERNS:
+        async with elasticmq(broker_folder(peer, cache), folder) as sqs:
+            yield [sqs]
+    elif peer == MANAGEMENT_PATTERNS:
+        async with managed_rabbitmq(broker_folder(peer, cache), folder) as managed:
+            yield [managed]
     elif peer == "rabbitmq":
         from bench.compare.rabbitmq_driver import RabbitmqDriver
 

@@ -21,8 +21,10 @@ from bench.compare.install import (
     BACKLOG,
     COMPARISONS,
     KAFKA_PROTOCOL,
+    PATTERNS,
     PEERS,
     SAME_CLIENT,
+    SET_UP_LIKE,
     STEADY_COMPARISONS,
     install,
     require,
@@ -96,6 +98,9 @@ def compare(
     `mqtt-protocol` drives quorumq, RabbitMQ with quorum queues and Mosquitto. `mirror-maker`
     copies out of Kafka. `floor` is a replicated, flushed write in Python without Raft or a broker.
 
+    The comparisons that end in `-patterns` time what applications do besides publishing and
+    acknowledging, such as requeues, transactions, requests and short connections.
+
     `backlog` runs only when it is named. It fills a queue of quorumq and then one of RabbitMQ with
     messages of 1 KB, restarts the leader's node and drains the queue.
     """
@@ -152,7 +157,7 @@ def _check_checkout(checkout: Path, peers: tuple[str, ...]) -> None:
         problem = f"{checkout} is not a checkout of quorumq with generated protobuf modules"
         raise click.BadParameter(problem, param_hint="--checkout")
     for peer in peers:
-        if peer in NEEDS_PEER:
+        if SET_UP_LIKE.get(peer, peer) in NEEDS_PEER:
             raise click.BadParameter(f"{peer} needs its peer", param_hint="--checkout")
 
 
@@ -167,7 +172,8 @@ def _restart_isolated() -> NoReturn:
 def _measure(
     peer: str, names: tuple[str, ...], cache: Path, output: Path, schedule: Schedule
 ) -> None:
-    client = " with the same client" if peer in SAME_CLIENT + STEADY_COMPARISONS else ""
+    has_one_client = peer in SAME_CLIENT + STEADY_COMPARISONS + PATTERNS
+    client = " with the same client" if has_one_client else ""
     title = str(PEERS.get(peer, "The gRPC floor"))
     build = __version__
     if schedule.checkout:

@@ -109,5 +109,8 @@ class KafkaProtocolDriver(BrokerDriver, Protocol):
     def pipeline(self, codec: str) -> AbstractAsyncContextManager[RecordPipeline]:
         """Creates a topic for a producer with this compression, and deletes it on exit."""
 
+    def committer(self, partitions: int) -> AbstractAsyncContextManager[Callable[[], None]]:
+        """Creates a topic, and yields a blocking call that commits new offsets for all of it."""
+
     def transactions(self, *, linger_ms: int) -> AbstractAsyncContextManager[TransactionalWriter]:
         """Creates a single-partition topic for the writer, and deletes it on exit."""

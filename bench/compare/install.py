@@ -46,11 +46,31 @@ KAFKA_STEADY = "kafka-steady"
 STEADY_COMPARISONS = (STEADY, KAFKA_STEADY)
 PEERS[STEADY] = replace(PEERS["rabbitmq"], client="PerfTest", client_version="2.22.1")
 PEERS[KAFKA_STEADY] = PEERS["kafka"]
+PATTERNS = tuple(f"{one}-patterns" for one in ("amqp", "jms", "mqtt", "kafka", "sqs", "management"))
+AMQP_PATTERNS, JMS_PATTERNS, MQTT_PATTERNS, KAFKA_PATTERNS, SQS_PATTERNS, MANAGEMENT_PATTERNS = (
+    PATTERNS
+)
+# These patterns run on the brokers and drivers of another comparison.
+SET_UP_LIKE = {
+    AMQP_PATTERNS: AMQP_PROTOCOL,
+    JMS_PATTERNS: ACTIVEMQ_PROTOCOL,
+    MQTT_PATTERNS: MQTT_PROTOCOL,
+    KAFKA_PATTERNS: KAFKA_PROTOCOL,
+}
+PEERS |= {patterns: PEERS[other] for patterns, other in SET_UP_LIKE.items()}
+PEERS[MQTT_PATTERNS] = replace(PEERS["rabbitmq"], client="paho-mqtt", client_version="")
+PEERS[SQS_PATTERNS] = PeerRelease("ElasticMQ", "1.7.1", "boto3", "")
+PEERS[MANAGEMENT_PATTERNS] = replace(PEERS["rabbitmq"], client="aiohttp", client_version="")
 FLOOR = "floor"  # This peer is part of the benchmark, so it needs no installation.
 COMPARISONS = (*PEERS, FLOOR)
 BACKLOG = "backlog"  # This comparison takes long, and runs only when it is named.
 AMQP_CLIENT_SOURCES = Path(__file__).with_name("amqp_client")
 ACTIVEMQ_SOURCES = Path(__file__).with_name("activemq")
+_JAR_LISTS = {
+    "Kafka": Path(__file__).parent,
+    "ActiveMQ": ACTIVEMQ_SOURCES,
+    "ElasticMQ": Path(__file__).with_name("elasticmq"),
+}
 
 
 def broker_folder(peer: str, cache: Path) -> Path:
@@ -81,14 +101,15 @@ def compile_c(source: Path, target: Path, *flags: str) -> Path:
 
 
 def install(peer: str, cache: Path) -> None:
+    peer = SET_UP_LIKE.get(peer, peer)
     release, broker, client = PEERS[peer], broker_folder(peer, cache), client_folder(peer, cache)
-    if peer in ("rabbitmq", AMQP_PROTOCOL, REDIS_PROTOCOL, MQTT_PROTOCOL, STEADY):
+    if release.name in ("RabbitMQ", "Redis"):
         command = ["micromamba", "create", "--quiet", "--yes", "--prefix", str(broker)]
         command += ["--override-channels", "--channel", "conda-forge"]
         command += [f"{release.name.lower()}-server=={release.version}"]
     else:
         require("java")
-        sources = ACTIVEMQ_SOURCES if peer == ACTIVEMQ_PROTOCOL else Path(__file__).parent
+        sources = _JAR_LISTS[release.name]
         command = _jar_command(release.name, release.version, sources, broker)
     install_once(broker, command)
     if peer == MIRROR_MAKER:
@@ -104,7 +125,7 @@ def install(peer: str, cache: Path) -> None:
         require("java")
         sources = Path(__file__).with_name("perf_test")
         install_once(client, _jar_command(release.client, release.client_version, sources, client))
-    elif peer != REDIS_PROTOCOL:
+    elif release.client_version:  # Other clients are part of the benchmark, or of its environment.
         pip = [sys.executable, "-m", "pip", "install", "--quiet", "--target", str(client)]
         install_once(client, [*pip, f"{release.client}=={release.client_version}"])
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, closing, contextmanager
 from time import monotonic, perf_counter
@@ -87,6 +88,23 @@ class KafkaDriver:
                 await self._flush(*_TRANSACTION_TOPICS)
                 self._flushes_internal_topics = True
             yield writer
+
+    @asynccontextmanager
+    async def committer(self, partitions: int) -> AsyncIterator[Callable[[], None]]:
+        topic, offsets = uuid4().hex, itertools.count(1)
+        # A transactional writer makes Kafka create and flush its topic for offsets.
+        async with self.transactions(linger_ms=0), self._topic(topic, partitions):
+            with closing(Consumer(self._client | _CONSUMER)) as consumer:
+
+                def commit() -> None:
+                    offset = next(offsets)
+                    positions = [TopicPartition(topic, one, offset) for one in range(partitions)]
+                    for answer in consumer.commit(offsets=positions, asynchronous=False):
+                        if answer.error:
+                            raise KafkaException(answer.error)
+
+                commit()  # Finding the coordinator is not part of the measurement.
+                yield commit
 
     async def share_rate(
         self, topic: str, consumers: int, send: Callable[[int], Awaitable[None]], records: int

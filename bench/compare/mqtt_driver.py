@@ -41,7 +41,7 @@ async def mqtt_drivers(
     """Yields the drivers of quorumq, RabbitMQ and Mosquitto."""
     installation = broker_folder(MQTT_PROTOCOL, cache)
     async with (
-        rabbitmq_cluster(installation, folder, mqtt=True),
+        rabbitmq_cluster(installation, folder, plugins=["mqtt"]),
         _mosquitto(cache, folder) as mosquitto,
     ):
         endpoints = [f"127.0.0.1:{MQTT_PORT + index}" for index in range(NODES)]

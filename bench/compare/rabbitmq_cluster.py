@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import secrets
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 
@@ -16,6 +16,8 @@ _EPMD_PORT = 5000
 _AMQP_PORT = 5010
 _DISTRIBUTION_PORT = 5020
 MQTT_PORT = 5030
+MANAGEMENT_PORT = 5070
+METRICS_PORT = 5080
 _NAMES = [f"rabbit{index}@localhost" for index in range(NODES)]
 
 
@@ -24,7 +26,7 @@ async def rabbitmq_cluster(
     installation: Path,
     folder: Path,
     *,
-    mqtt: bool = False,
+    plugins: Sequence[str] = (),
     variables: Mapping[str, str] | None = None,
 ) -> AsyncIterator[int]:
     """Yields the AMQP port of the first node once all nodes are members of one cluster."""
@@ -34,7 +36,7 @@ async def rabbitmq_cluster(
     with ExitStack() as stack:
         stack.enter_context(spawned(["epmd"], folder / "epmd.log", _environment(installation)))
         await start_rabbitmq_nodes(
-            installation, folder, range(NODES), stack, mqtt=mqtt, variables=variables
+            installation, folder, range(NODES), stack, plugins=plugins, variables=variables
         )
         # A node that fails to join runs alone, and its queues would silently have one replica.
         count = "length(rabbit_nodes:list_running())"
@@ -48,13 +50,13 @@ async def start_rabbitmq_nodes(
     indexes: Iterable[int],
     stack: ExitStack,
     *,
-    mqtt: bool,
+    plugins: Sequence[str] = (),
     variables: Mapping[str, str] | None = None,
 ) -> None:
     """Starts or restarts nodes, and returns when they serve. Closing `stack` kills them."""
     nodes = []
     for index in indexes:
-        environment = _environment(installation) | _configure(folder, index, mqtt)
+        environment = _environment(installation) | _configure(folder, index, plugins)
         environment.update(variables or {})
         log = folder / f"{_NAMES[index]}.log"
         nodes.append(stack.enter_context(spawned(["rabbitmq-server"], log, environment)))
@@ -89,7 +91,7 @@ def rabbitmq_data_dirs(folder: Path) -> list[str]:
     return [str(folder / f"node-{i}" / "data") for i in range(NODES)]
 
 
-def _configure(folder: Path, index: int, mqtt: bool) -> dict[str, str]:
+def _configure(folder: Path, index: int, plugins: Sequence[str]) -> dict[str, str]:
     """Writes a node's configuration file and returns its environment."""
     lines = [
         f"listeners.tcp.1 = 127.0.0.1:{_AMQP_PORT + index}",
@@ -99,13 +101,25 @@ def _configure(folder: Path, index: int, mqtt: bool) -> dict[str, str]:
     ]
     home = folder / f"node-{index}"
     home.mkdir(exist_ok=True)
-    if mqtt:
-        (home / "enabled_plugins").write_text("[rabbitmq_mqtt].\n")
-        lines += [
+    plugin_lines = {
+        "mqtt": [
             f"mqtt.listeners.tcp.1 = 127.0.0.1:{MQTT_PORT + index}",
             "mqtt.durable_queue_type = quorum",
             f"mqtt.prefetch = {RECEIVE_MAX}",  # The default of 10 would override the client's.
-        ]
+        ],
+        "management": [
+            "management.tcp.ip = 127.0.0.1",
+            f"management.tcp.port = {MANAGEMENT_PORT + index}",
+        ],
+        "prometheus": [
+            "prometheus.tcp.ip = 127.0.0.1",
+            f"prometheus.tcp.port = {METRICS_PORT + index}",
+        ],
+    }
+    for plugin in plugins:
+        lines += plugin_lines[plugin]
+    enabled = ",".join(f"rabbitmq_{plugin}" for plugin in plugins)
+    (home / "enabled_plugins").write_text(f"[{enabled}].\n")
     (home / "rabbitmq.conf").write_text("\n".join(lines) + "\n")
     return {
         "RABBITMQ_NODENAME": _NAMES[index],

@@ -11,7 +11,7 @@ from bench.compare.steady_traffic import SteadyFigures
 
 PLOT_FILE = "comparison.svg"
 LATENCY_PLOT_FILE = "latency.svg"
-PAGE_SECTIONS = ("steady", "backlog", "comparison")
+PAGE_SECTIONS = ("steady", "backlog", "comparison", "patterns")
 _CONFIDENCE = 0.9
 _BACKLOG_TITLES = {
     "fill_s": "Fill, s",
@@ -90,7 +90,11 @@ def _coverage(count: int, trimmed: int) -> float:
 
 
 def markdown(
-    rows: Sequence[ComparisonRow], conditions: Sequence[str], *, has_targets: bool = True
+    rows: Sequence[ComparisonRow],
+    conditions: Sequence[str],
+    *,
+    has_targets: bool = True,
+    has_plot: bool = True,
 ) -> str:
     header = ["Workload", "Peer", "Client", "Unit", "quorumq (CPU µs)", "Peer (CPU µs)", "Rounds"]
     table = [[*header, "Relative speed", "Target"]]
@@ -109,8 +113,8 @@ def markdown(
         table.append(cells)
     if not has_targets:
         table = [cells[:-1] for cells in table]
-    plot = f"![Speed of quorumq relative to each peer]({PLOT_FILE})"
-    return "\n".join([*_table(table), "", plot, "", *(f"- {line}" for line in conditions), ""])
+    plot = [f"![Speed of quorumq relative to each peer]({PLOT_FILE})", ""] if has_plot else []
+    return "\n".join([*_table(table), "", *plot, *(f"- {line}" for line in conditions), ""])
 
 
 def steady_markdown(

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dataclasses import asdict
 from pathlib import Path
 
-from bench.compare.install import BACKLOG, COMPARISONS, STEADY_COMPARISONS
+from bench.compare.install import BACKLOG, COMPARISONS, PATTERNS, STEADY_COMPARISONS
 from bench.compare.plot import latency_svg, svg
 from bench.compare.report import (
     LATENCY_PLOT_FILE,
@@ -43,7 +43,8 @@ def publish_results(output: Path, page: Path | None) -> str:
 
     Returns the report. Unlike the page, it includes the targets.
     """
-    reports = _publish_rounds(output, page), _publish_backlog(output, page)
+    publishers = (_publish_rounds, _publish_patterns, _publish_backlog)
+    reports = [publish(output, page) for publish in publishers]
     if not any(reports):
         raise FileNotFoundError(f"{output} contains no results")
     report = "\n".join(filter(None, reports))
@@ -61,9 +62,20 @@ def _publish_backlog(output: Path, page: Path | None) -> str:
     return table
 
 
+def _publish_patterns(output: Path, page: Path | None) -> str:
+    rows, conditions = _load(output, PATTERNS)
+    if not rows:
+        return ""
+    if page:
+        table = markdown(rows, conditions, has_targets=False, has_plot=False)
+        _update_page(page, "patterns", table, {})
+    return markdown(rows, conditions, has_plot=False)
+
+
 def _publish_rounds(output: Path, page: Path | None) -> str:
     steady, steady_conditions = _load(output, STEADY_COMPARISONS)
-    others, conditions = _load(output, (c for c in COMPARISONS if c not in STEADY_COMPARISONS))
+    at_full_speed = (one for one in COMPARISONS if one not in STEADY_COMPARISONS + PATTERNS)
+    others, conditions = _load(output, at_full_speed)
     if not steady and not others:
         return ""
     report = markdown(steady + others, conditions)

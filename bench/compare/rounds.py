@@ -26,7 +26,9 @@ from bench.compare.install import (
     KAFKA_PROTOCOL,
     KAFKA_STEADY,
     MIRROR_MAKER,
+    MQTT_PATTERNS,
     MQTT_PROTOCOL,
+    PATTERNS,
     PEERS,
     REDIS_PROTOCOL,
     SAME_CLIENT,
@@ -34,12 +36,13 @@ from bench.compare.install import (
     STEADY_COMPARISONS,
 )
 from bench.compare.mqtt_workloads import mqtt_workloads
+from bench.compare.patterns.catalog import PATTERN_WORKLOADS
 from bench.compare.processes import cancel_on_termination
 from bench.compare.redis_workloads import redis_workloads
 from bench.compare.report import ComparisonRow
 from bench.compare.steady_traffic import SteadyFigures
 from bench.compare.steady_workloads import SteadyWorkload, kafka_steady_workloads, steady_workloads
-from bench.compare.targets import RELATIVE_SPEEDS_MIN
+from bench.compare.targets import speed_target
 from bench.compare.workloads import ComparedWorkload, HasOwnClient, LeaderKill, workloads_for
 
 
@@ -87,6 +90,7 @@ def selected_workloads(peer: str, names: Sequence[str]) -> list[ComparedWorkload
         ACTIVEMQ_PROTOCOL: activemq_workloads,
         MQTT_PROTOCOL: mqtt_workloads,
         MIRROR_MAKER: _copy_workloads,
+        **PATTERN_WORKLOADS,
     }
     workloads = special[peer]() if peer in special else workloads_for(peer)
     return [workload for workload in workloads if not names or workload.name in names]
@@ -139,7 +143,7 @@ async def alternate(
 ) -> list[ComparisonRow]:
     """Compares the first driver with each other. Their order alternates to cancel drift."""
     samples: dict[str, list[_Sample]] = {driver.name: [] for driver in drivers}
-    target = None if schedule.checkout else RELATIVE_SPEEDS_MIN.get(peer, {}).get(workload.name)
+    target = None if schedule.checkout else speed_target(peer, workload.name)
     order = list(drivers)
     for number in range(1, schedule.rounds_max + 1):
         for driver in order:
@@ -172,7 +176,7 @@ def _rows(
             client=_client(peer, workload),
         )
         rows.append(row)
-        if peer == MQTT_PROTOCOL:
+        if peer in (MQTT_PROTOCOL, MQTT_PATTERNS):
             target = None  # Mosquitto has no replica.
     return rows
 
@@ -181,7 +185,7 @@ def _client(peer: str, workload: ComparedWorkload) -> str:
     """Names the client of both brokers, or else quorumq's and then the peer's."""
     if isinstance(workload, HasOwnClient):
         return workload.client
-    if peer in SAME_CLIENT + STEADY_COMPARISONS:
+    if peer in SAME_CLIENT + STEADY_COMPARISONS + PATTERNS:
         return PEERS[peer].client
     if peer in ("rabbitmq", "kafka"):
         return f"quorumq's; {PEERS[peer].client}"

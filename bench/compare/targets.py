@@ -11,6 +11,7 @@ from bench.compare.install import (
     KAFKA_PROTOCOL,
     MIRROR_MAKER,
     MQTT_PROTOCOL,
+    PATTERNS,
     REDIS_PROTOCOL,
     STEADY,
 )
@@ -45,3 +46,10 @@ RELATIVE_SPEEDS_MIN: Mapping[str, Mapping[str, float]] = {
     ACTIVEMQ_PROTOCOL: {"64-producers": 1, "consume": 1, "16-workers": 1},
     MQTT_PROTOCOL: {"64-publishers": 1},
 }
+_PATTERN_SPEED_MIN = 2
+
+
+def speed_target(comparison: str, workload: str) -> float | None:
+    if comparison in PATTERNS:
+        return _PATTERN_SPEED_MIN
+    return RELATIVE_SPEEDS_MIN.get(comparison, {}).get(workload)

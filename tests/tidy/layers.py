@@ -181,6 +181,7 @@ LIBRARIES = {
     "quorumq": "grpc google.rpc grpc_status h2 opentelemetry pydantic pydantic_core zstandard",
     "bench": "grpc aiohttp click clients.conformance rich uvloop",
     "bench.compare": "confluent_kafka pika rocksdict",
+    "bench.compare.patterns": "boto3 botocore paho",
     "bench.counts": "aio_pika",
     "bench.object_store": "boto3 botocore",
     "bench.scenarios.fan_out": "pika",

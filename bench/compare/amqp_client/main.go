@@ -8,6 +8,7 @@ import (
 	"encoding/json"
 	"flag"
 	"fmt"
+	"maps"
 	"os"
 	"syscall"
 	"time"
@@ -30,7 +31,8 @@ var (
 	size     = flag.Int("bytes", 100, "size of a body, at least 8")
 	varied   = flag.Bool("varied", false, "publish: give each message its own body, priority and TTL")
 	batch    = flag.Int("batch", 1, "consume with one worker: messages per acknowledgement")
-	limited  = flag.Bool("limited", false, "declare: set a delivery limit and a message TTL")
+	kind     = flag.String("kind", "", "declare: a name in queueKinds")
+	other    = flag.String("other", "", "name of the queue for dead letters or forwarded messages")
 )
 
 // result describes the timed part of a command. CPUSeconds covers the whole process.
@@ -58,6 +60,16 @@ var commands = map[string]func(*amqp.Channel) result{
 
 	"publish-1.0": publish10,
 	"consume-1.0": consume10,
+
+	"requeue":        requeue,
+	"requeue-some":   requeueSome,
+	"dead-letter":    deadLetter,
+	"commit-ack":     commitAck,
+	"commit-forward": commitForward,
+	"declare-each":   declareAndPublish,
+	"get-and-count":  getAndCount,
+	"request":        request,
+	"reopen":         reopen,
 }
 
 func main() {
@@ -101,12 +113,26 @@ func declareQueue(channel *amqp.Channel, name string) {
 		"x-quorum-initial-group-size": 3,
 		"x-queue-leader-locator":      "client-local",
 	}
-	if *limited {
-		arguments["x-delivery-limit"] = 5
-		arguments["x-message-ttl"] = time.Hour.Milliseconds()
-	}
+	maps.Copy(arguments, queueKinds()[*kind])
 	_, err := channel.QueueDeclare(name, true, false, false, false, arguments)
 	check(err)
+}
+
+// queueKinds returns the arguments that each kind of queue adds to those of a quorum queue.
+func queueKinds() map[string]amqp.Table {
+	return map[string]amqp.Table{
+		"limited":       {"x-delivery-limit": 5, "x-message-ttl": time.Hour.Milliseconds()},
+		"unlimited":     {"x-delivery-limit": -1},
+		"short":         {"x-max-length": 2000},
+		"single-active": {"x-single-active-consumer": true},
+		// RabbitMQ's default strategy can lose a dead letter, and this one requires that overflow.
+		"dead-lettered": {
+			"x-dead-letter-exchange":    "",
+			"x-dead-letter-routing-key": *other,
+			"x-dead-letter-strategy":    "at-least-once",
+			"x-overflow":                "reject-publish",
+		},
+	}
 }
 
 func remove(channel *amqp.Channel) result {

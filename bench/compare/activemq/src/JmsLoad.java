@@ -32,7 +32,7 @@ public final class JmsLoad {
   private static final byte[] PADDING = new byte[100 - Integer.BYTES];
   private static final int MESSAGES_PER_HELD_CONNECTION = 10;
 
-  private record Outcome(int messages, long nanoseconds) {}
+  record Outcome(int messages, long nanoseconds) {}
 
   private final ActiveMQConnectionFactory factory;
   private final ActiveMQQueue queue;
@@ -69,7 +69,9 @@ public final class JmsLoad {
           work(Integer.parseInt(words[3]), Integer.parseInt(words[4]), Integer.parseInt(words[5]));
       case "hold" -> hold(Integer.parseInt(words[3]));
       case "delete" -> delete();
-      default -> throw new IllegalArgumentException("unknown command " + words[0]);
+      default ->
+          new JmsPatterns(factory, queue, Integer.parseInt(words[4]))
+              .run(words[0], Integer.parseInt(words[3]), Long.parseLong(words[5]));
     };
   }
 
@@ -238,7 +240,7 @@ public final class JmsLoad {
     }
   }
 
-  private static Message next(MessageConsumer consumer) throws JMSException {
+  static Message next(MessageConsumer consumer) throws JMSException {
     var message = consumer.receive(PATIENCE_MS);
     if (message == null) {
       throw new IllegalStateException("a message did not arrive");

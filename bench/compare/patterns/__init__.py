@@ -1,0 +1,1 @@
+"""Measures what applications do besides publishing and acknowledging, with stock clients."""
