@@ -97,9 +97,7 @@ def compare(
     every write, and `activemq-protocol` with one ActiveMQ broker and its JMS client.
     `mqtt-protocol` drives quorumq, RabbitMQ with quorum queues and Mosquitto. `mirror-maker`
     copies out of Kafka. `floor` is a replicated, flushed write in Python without Raft or a broker.
-
-    The comparisons that end in `-patterns` time what applications do besides publishing and
-    acknowledging, such as requeues, transactions, requests and short connections.
+    Those that end in `-patterns` time requeues, transactions, requests and short connections.
 
     `backlog` runs only when it is named. It fills a queue of quorumq and then one of RabbitMQ with
     messages of 1 KB, restarts the leader's node and drains the queue.
