@@ -810,6 +810,8 @@ const (
 	WaitReason_WAIT_REASON_PREPARED                      WaitReason = 15
 	WaitReason_WAIT_REASON_NOT_SELECTED                  WaitReason = 16
 	WaitReason_WAIT_REASON_GROUP_BUSY                    WaitReason = 17
+	WaitReason_WAIT_REASON_PAUSED                        WaitReason = 18
+	WaitReason_WAIT_REASON_RATE_LIMITED                  WaitReason = 19
 )
 
 // Enum value maps for WaitReason.
@@ -833,6 +835,8 @@ var (
 		15: "WAIT_REASON_PREPARED",
 		16: "WAIT_REASON_NOT_SELECTED",
 		17: "WAIT_REASON_GROUP_BUSY",
+		18: "WAIT_REASON_PAUSED",
+		19: "WAIT_REASON_RATE_LIMITED",
 	}
 	WaitReason_value = map[string]int32{
 		"WAIT_REASON_UNSPECIFIED":                   0,
@@ -853,6 +857,8 @@ var (
 		"WAIT_REASON_PREPARED":                      15,
 		"WAIT_REASON_NOT_SELECTED":                  16,
 		"WAIT_REASON_GROUP_BUSY":                    17,
+		"WAIT_REASON_PAUSED":                        18,
+		"WAIT_REASON_RATE_LIMITED":                  19,
 	}
 )
 
@@ -11832,6 +11838,8 @@ type SubscriptionStatistics struct {
 	RetentionDroppedAtMs    int64                  `protobuf:"varint,51,opt,name=retention_dropped_at_ms,json=retentionDroppedAtMs,proto3" json:"retention_dropped_at_ms,omitempty"`
 	OldestDeadLetterMs      int64                  `protobuf:"varint,52,opt,name=oldest_dead_letter_ms,json=oldestDeadLetterMs,proto3" json:"oldest_dead_letter_ms,omitempty"`
 	HasNoOffsets            bool                   `protobuf:"varint,53,opt,name=has_no_offsets,json=hasNoOffsets,proto3" json:"has_no_offsets,omitempty"`
+	Controls                *DeliveryControls      `protobuf:"bytes,54,opt,name=controls,proto3,oneof" json:"controls,omitempty"`
+	OldestLeaseMs           int64                  `protobuf:"varint,55,opt,name=oldest_lease_ms,json=oldestLeaseMs,proto3" json:"oldest_lease_ms,omitempty"`
 	unknownFields           protoimpl.UnknownFields
 	sizeCache               protoimpl.SizeCache
 }
@@ -12095,6 +12103,20 @@ func (x *SubscriptionStatistics) GetHasNoOffsets() bool {
 		return x.HasNoOffsets
 	}
 	return false
+}
+
+func (x *SubscriptionStatistics) GetControls() *DeliveryControls {
+	if x != nil {
+		return x.Controls
+	}
+	return nil
+}
+
+func (x *SubscriptionStatistics) GetOldestLeaseMs() int64 {
+	if x != nil {
+		return x.OldestLeaseMs
+	}
+	return 0
 }
 
 type StatisticsTotals struct {
@@ -13725,7 +13747,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\fremote_bytes\x18\x0e \x01(\x04R\vremoteBytes\x12)\n" +
 	"\x0eappended_per_s\x18\x0f \x01(\x01H\x01R\fappendedPerS\x88\x01\x01B\x17\n" +
 	"\x15_blocking_transactionB\x11\n" +
-	"\x0f_appended_per_s\"\xf6\v\n" +
+	"\x0f_appended_per_s\"\xea\f\n" +
 	"\x16SubscriptionStatistics\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x120\n" +
@@ -13763,11 +13785,14 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\rproblem_kinds\x182 \x03(\tR\fproblemKinds\x125\n" +
 	"\x17retention_dropped_at_ms\x183 \x01(\x03R\x14retentionDroppedAtMs\x121\n" +
 	"\x15oldest_dead_letter_ms\x184 \x01(\x03R\x12oldestDeadLetterMs\x12$\n" +
-	"\x0ehas_no_offsets\x185 \x01(\bR\fhasNoOffsetsB\x1a\n" +
+	"\x0ehas_no_offsets\x185 \x01(\bR\fhasNoOffsets\x12=\n" +
+	"\bcontrols\x186 \x01(\v2\x1c.quorumq.v1.DeliveryControlsH\x04R\bcontrols\x88\x01\x01\x12&\n" +
+	"\x0foldest_lease_ms\x187 \x01(\x03R\roldestLeaseMsB\x1a\n" +
 	"\x18_dead_letter_wait_reasonB\x11\n" +
 	"\x0f_received_per_sB\x15\n" +
 	"\x13_acknowledged_per_sB\v\n" +
-	"\t_known_as\"\x89\x04\n" +
+	"\t_known_asB\v\n" +
+	"\t_controls\"\x89\x04\n" +
 	"\x10StatisticsTotals\x12\x16\n" +
 	"\x06topics\x18\x01 \x01(\rR\x06topics\x12$\n" +
 	"\rsubscriptions\x18\x02 \x01(\rR\rsubscriptions\x12\x1e\n" +
@@ -13895,7 +13920,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x12\x17\n" +
 	"\x13TRACE_STATE_DELETED\x10\v\x12\x17\n" +
 	"\x13TRACE_STATE_ABORTED\x10\f\x12\x18\n" +
-	"\x14TRACE_STATE_PREPARED\x10\r*\xb2\x04\n" +
+	"\x14TRACE_STATE_PREPARED\x10\r*\xe8\x04\n" +
 	"\n" +
 	"WaitReason\x12\x1b\n" +
 	"\x17WAIT_REASON_UNSPECIFIED\x10\x00\x12\x17\n" +
@@ -13916,7 +13941,9 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x1eWAIT_REASON_BEHIND_TRANSACTION\x10\x0e\x12\x18\n" +
 	"\x14WAIT_REASON_PREPARED\x10\x0f\x12\x1c\n" +
 	"\x18WAIT_REASON_NOT_SELECTED\x10\x10\x12\x1a\n" +
-	"\x16WAIT_REASON_GROUP_BUSY\x10\x112\x9c!\n" +
+	"\x16WAIT_REASON_GROUP_BUSY\x10\x11\x12\x16\n" +
+	"\x12WAIT_REASON_PAUSED\x10\x12\x12\x1c\n" +
+	"\x18WAIT_REASON_RATE_LIMITED\x10\x132\x9c!\n" +
 	"\fAdminService\x12N\n" +
 	"\vCreateTopic\x12\x1e.quorumq.v1.CreateTopicRequest\x1a\x1f.quorumq.v1.CreateTopicResponse\x12K\n" +
 	"\n" +
@@ -14345,116 +14372,117 @@ var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	166, // 152: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
 	26,  // 153: quorumq.v1.TopicStatistics.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
 	4,   // 154: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
-	152, // 155: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
-	154, // 156: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
-	155, // 157: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
-	156, // 158: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
-	157, // 159: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
-	97,  // 160: quorumq.v1.GetStatisticsResponse.problems:type_name -> quorumq.v1.Problem
-	161, // 161: quorumq.v1.GetStatisticsHistoryResponse.series:type_name -> quorumq.v1.StatisticsSeries
-	17,  // 162: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
-	19,  // 163: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
-	21,  // 164: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
-	23,  // 165: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
-	28,  // 166: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
-	32,  // 167: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
-	34,  // 168: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
-	36,  // 169: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
-	38,  // 170: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
-	41,  // 171: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
-	47,  // 172: quorumq.v1.AdminService.ListConsumerGroups:input_type -> quorumq.v1.ListConsumerGroupsRequest
-	51,  // 173: quorumq.v1.AdminService.DescribeConsumerGroup:input_type -> quorumq.v1.DescribeConsumerGroupRequest
-	49,  // 174: quorumq.v1.AdminService.DeleteConsumerGroup:input_type -> quorumq.v1.DeleteConsumerGroupRequest
-	53,  // 175: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
-	59,  // 176: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
-	62,  // 177: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
-	65,  // 178: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
-	67,  // 179: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
-	70,  // 180: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
-	74,  // 181: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
-	76,  // 182: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
-	79,  // 183: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
-	82,  // 184: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
-	84,  // 185: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
-	86,  // 186: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
-	90,  // 187: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
-	93,  // 188: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
-	135, // 189: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
-	139, // 190: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
-	150, // 191: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
-	159, // 192: quorumq.v1.AdminService.GetStatisticsHistory:input_type -> quorumq.v1.GetStatisticsHistoryRequest
-	185, // 193: quorumq.v1.AdminService.ListConnections:input_type -> quorumq.v1.ListConnectionsRequest
-	186, // 194: quorumq.v1.AdminService.ListConsumers:input_type -> quorumq.v1.ListConsumersRequest
-	187, // 195: quorumq.v1.AdminService.DescribeConnection:input_type -> quorumq.v1.DescribeConnectionRequest
-	188, // 196: quorumq.v1.AdminService.CloseConnection:input_type -> quorumq.v1.CloseConnectionRequest
-	96,  // 197: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
-	115, // 198: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
-	117, // 199: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
-	119, // 200: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
-	121, // 201: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
-	123, // 202: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
-	125, // 203: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
-	102, // 204: quorumq.v1.AdminService.DeleteSetAside:input_type -> quorumq.v1.DeleteSetAsideRequest
-	107, // 205: quorumq.v1.AdminService.SetTransferLimit:input_type -> quorumq.v1.SetTransferLimitRequest
-	109, // 206: quorumq.v1.AdminService.OwnRemoteStore:input_type -> quorumq.v1.OwnRemoteStoreRequest
-	128, // 207: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
-	130, // 208: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
-	132, // 209: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
-	189, // 210: quorumq.v1.AdminService.ListEvents:input_type -> quorumq.v1.ListEventsRequest
-	18,  // 211: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
-	20,  // 212: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
-	22,  // 213: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
-	27,  // 214: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
-	29,  // 215: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
-	33,  // 216: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
-	35,  // 217: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
-	37,  // 218: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
-	40,  // 219: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
-	42,  // 220: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
-	48,  // 221: quorumq.v1.AdminService.ListConsumerGroups:output_type -> quorumq.v1.ListConsumerGroupsResponse
-	52,  // 222: quorumq.v1.AdminService.DescribeConsumerGroup:output_type -> quorumq.v1.DescribeConsumerGroupResponse
-	50,  // 223: quorumq.v1.AdminService.DeleteConsumerGroup:output_type -> quorumq.v1.DeleteConsumerGroupResponse
-	57,  // 224: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
-	61,  // 225: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
-	63,  // 226: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
-	66,  // 227: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
-	69,  // 228: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
-	72,  // 229: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
-	75,  // 230: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
-	78,  // 231: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
-	80,  // 232: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
-	83,  // 233: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
-	85,  // 234: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
-	88,  // 235: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
-	92,  // 236: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
-	95,  // 237: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
-	137, // 238: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
-	140, // 239: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
-	158, // 240: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
-	160, // 241: quorumq.v1.AdminService.GetStatisticsHistory:output_type -> quorumq.v1.GetStatisticsHistoryResponse
-	190, // 242: quorumq.v1.AdminService.ListConnections:output_type -> quorumq.v1.ListConnectionsResponse
-	191, // 243: quorumq.v1.AdminService.ListConsumers:output_type -> quorumq.v1.ListConsumersResponse
-	192, // 244: quorumq.v1.AdminService.DescribeConnection:output_type -> quorumq.v1.DescribeConnectionResponse
-	193, // 245: quorumq.v1.AdminService.CloseConnection:output_type -> quorumq.v1.CloseConnectionResponse
-	114, // 246: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
-	116, // 247: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
-	118, // 248: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
-	120, // 249: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
-	122, // 250: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
-	124, // 251: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
-	126, // 252: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
-	103, // 253: quorumq.v1.AdminService.DeleteSetAside:output_type -> quorumq.v1.DeleteSetAsideResponse
-	108, // 254: quorumq.v1.AdminService.SetTransferLimit:output_type -> quorumq.v1.SetTransferLimitResponse
-	110, // 255: quorumq.v1.AdminService.OwnRemoteStore:output_type -> quorumq.v1.OwnRemoteStoreResponse
-	129, // 256: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
-	131, // 257: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
-	133, // 258: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
-	194, // 259: quorumq.v1.AdminService.ListEvents:output_type -> quorumq.v1.ListEventsResponse
-	211, // [211:260] is the sub-list for method output_type
-	162, // [162:211] is the sub-list for method input_type
-	162, // [162:162] is the sub-list for extension type_name
-	162, // [162:162] is the sub-list for extension extendee
-	0,   // [0:162] is the sub-list for field type_name
+	172, // 155: quorumq.v1.SubscriptionStatistics.controls:type_name -> quorumq.v1.DeliveryControls
+	152, // 156: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
+	154, // 157: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
+	155, // 158: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
+	156, // 159: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
+	157, // 160: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
+	97,  // 161: quorumq.v1.GetStatisticsResponse.problems:type_name -> quorumq.v1.Problem
+	161, // 162: quorumq.v1.GetStatisticsHistoryResponse.series:type_name -> quorumq.v1.StatisticsSeries
+	17,  // 163: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
+	19,  // 164: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
+	21,  // 165: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
+	23,  // 166: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
+	28,  // 167: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
+	32,  // 168: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
+	34,  // 169: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
+	36,  // 170: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
+	38,  // 171: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
+	41,  // 172: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
+	47,  // 173: quorumq.v1.AdminService.ListConsumerGroups:input_type -> quorumq.v1.ListConsumerGroupsRequest
+	51,  // 174: quorumq.v1.AdminService.DescribeConsumerGroup:input_type -> quorumq.v1.DescribeConsumerGroupRequest
+	49,  // 175: quorumq.v1.AdminService.DeleteConsumerGroup:input_type -> quorumq.v1.DeleteConsumerGroupRequest
+	53,  // 176: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
+	59,  // 177: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
+	62,  // 178: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
+	65,  // 179: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
+	67,  // 180: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
+	70,  // 181: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
+	74,  // 182: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
+	76,  // 183: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
+	79,  // 184: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
+	82,  // 185: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
+	84,  // 186: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
+	86,  // 187: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
+	90,  // 188: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
+	93,  // 189: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
+	135, // 190: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
+	139, // 191: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
+	150, // 192: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
+	159, // 193: quorumq.v1.AdminService.GetStatisticsHistory:input_type -> quorumq.v1.GetStatisticsHistoryRequest
+	185, // 194: quorumq.v1.AdminService.ListConnections:input_type -> quorumq.v1.ListConnectionsRequest
+	186, // 195: quorumq.v1.AdminService.ListConsumers:input_type -> quorumq.v1.ListConsumersRequest
+	187, // 196: quorumq.v1.AdminService.DescribeConnection:input_type -> quorumq.v1.DescribeConnectionRequest
+	188, // 197: quorumq.v1.AdminService.CloseConnection:input_type -> quorumq.v1.CloseConnectionRequest
+	96,  // 198: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
+	115, // 199: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
+	117, // 200: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
+	119, // 201: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
+	121, // 202: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
+	123, // 203: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
+	125, // 204: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
+	102, // 205: quorumq.v1.AdminService.DeleteSetAside:input_type -> quorumq.v1.DeleteSetAsideRequest
+	107, // 206: quorumq.v1.AdminService.SetTransferLimit:input_type -> quorumq.v1.SetTransferLimitRequest
+	109, // 207: quorumq.v1.AdminService.OwnRemoteStore:input_type -> quorumq.v1.OwnRemoteStoreRequest
+	128, // 208: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
+	130, // 209: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
+	132, // 210: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
+	189, // 211: quorumq.v1.AdminService.ListEvents:input_type -> quorumq.v1.ListEventsRequest
+	18,  // 212: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
+	20,  // 213: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
+	22,  // 214: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
+	27,  // 215: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
+	29,  // 216: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
+	33,  // 217: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
+	35,  // 218: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
+	37,  // 219: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
+	40,  // 220: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
+	42,  // 221: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
+	48,  // 222: quorumq.v1.AdminService.ListConsumerGroups:output_type -> quorumq.v1.ListConsumerGroupsResponse
+	52,  // 223: quorumq.v1.AdminService.DescribeConsumerGroup:output_type -> quorumq.v1.DescribeConsumerGroupResponse
+	50,  // 224: quorumq.v1.AdminService.DeleteConsumerGroup:output_type -> quorumq.v1.DeleteConsumerGroupResponse
+	57,  // 225: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
+	61,  // 226: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
+	63,  // 227: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
+	66,  // 228: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
+	69,  // 229: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
+	72,  // 230: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
+	75,  // 231: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
+	78,  // 232: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
+	80,  // 233: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
+	83,  // 234: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
+	85,  // 235: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
+	88,  // 236: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
+	92,  // 237: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
+	95,  // 238: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
+	137, // 239: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
+	140, // 240: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
+	158, // 241: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
+	160, // 242: quorumq.v1.AdminService.GetStatisticsHistory:output_type -> quorumq.v1.GetStatisticsHistoryResponse
+	190, // 243: quorumq.v1.AdminService.ListConnections:output_type -> quorumq.v1.ListConnectionsResponse
+	191, // 244: quorumq.v1.AdminService.ListConsumers:output_type -> quorumq.v1.ListConsumersResponse
+	192, // 245: quorumq.v1.AdminService.DescribeConnection:output_type -> quorumq.v1.DescribeConnectionResponse
+	193, // 246: quorumq.v1.AdminService.CloseConnection:output_type -> quorumq.v1.CloseConnectionResponse
+	114, // 247: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
+	116, // 248: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
+	118, // 249: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
+	120, // 250: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
+	122, // 251: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
+	124, // 252: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
+	126, // 253: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
+	103, // 254: quorumq.v1.AdminService.DeleteSetAside:output_type -> quorumq.v1.DeleteSetAsideResponse
+	108, // 255: quorumq.v1.AdminService.SetTransferLimit:output_type -> quorumq.v1.SetTransferLimitResponse
+	110, // 256: quorumq.v1.AdminService.OwnRemoteStore:output_type -> quorumq.v1.OwnRemoteStoreResponse
+	129, // 257: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
+	131, // 258: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
+	133, // 259: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
+	194, // 260: quorumq.v1.AdminService.ListEvents:output_type -> quorumq.v1.ListEventsResponse
+	212, // [212:261] is the sub-list for method output_type
+	163, // [163:212] is the sub-list for method input_type
+	163, // [163:163] is the sub-list for extension type_name
+	163, // [163:163] is the sub-list for extension extendee
+	0,   // [0:163] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_admin_proto_init() }

@@ -188,6 +188,8 @@ class WaitReason(IntEnum):
     PREPARED = 15
     NOT_SELECTED = 16
     GROUP_BUSY = 17
+    PAUSED = 18
+    RATE_LIMITED = 19
 
 
 class TransactionState(IntEnum):

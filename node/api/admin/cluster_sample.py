@@ -23,6 +23,7 @@ from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.events.names import QUEUE_SUBSCRIPTION
 from node.store.metadata.objects.group_records import stored_group
 from node.store.metadata.partition_router import PartitionRouter, full_name
+from node.store.metadata.policies.active_controls import active_controls
 from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.routing.filter_index import SHARE_SUBSCRIPTION
 from node.store.metadata.survey import is_surveyed, surveyed_topics
@@ -47,7 +48,7 @@ _TOPIC_SUMS = (
 _MAXIMA = (
     *("last_removed_at_ms", "oldest_unsettled_ms", "consumers"),
     *("dead_letter_wait_reason", "known_as", "retention_dropped_at_ms", "oldest_dead_letter_ms"),
-    "has_no_offsets",
+    *("has_no_offsets", "oldest_lease_ms"),
 )
 
 _CountedShare = tuple[int, own.SubscriptionShare]  # with the number of partitions that it covers
@@ -103,7 +104,7 @@ async def merge_samples(
         extra_cost = _SHARED_COST if topic.is_shared else 0
         merged.cost += (1 + topic.partitions) * (1 + len(rows)) + extra_cost
         for row in rows:
-            figures = _subscription(router.catalog, topic, row, by_subscription.get(row.number, []))
+            figures = _subscription(router, topic, row, by_subscription.get(row.number, []))
             merged.subscriptions.append(figures)
             await dead_letters.add_source(row, figures)
             await pause_if_due(BACKGROUND_PAUSE_S)
@@ -222,12 +223,13 @@ def _topic(
 
 
 def _subscription(
-    catalog: TopicCatalog,
+    router: PartitionRouter,
     topic: Topic,
     row: Subscription,
     parts: Sequence[_CountedShare],
 ) -> pb.SubscriptionStatistics:
     """Merges the nodes' shares of one subscription."""
+    catalog = router.catalog
     reported_partitions = sum(partitions for partitions, _ in parts)
     merged = pb.SubscriptionStatistics(
         topic=topic.name,
@@ -236,6 +238,7 @@ def _subscription(
         is_partial=reported_partitions < topic.partitions,
         is_unknown=reported_partitions == 0,
         is_read_only=catalog.why_read_only(topic) is not None,
+        controls=active_controls(catalog, row, router.wall_ms()),
     )
     for _, part in parts:
         for descriptor, value in part.sums.ListFields():

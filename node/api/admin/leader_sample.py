@@ -174,6 +174,8 @@ def _add_subscription(
         sums.failing_records += reading.failing_records
     if reading.oldest_at_ms is not None:
         sums.oldest_unsettled_ms = max(sums.oldest_unsettled_ms, now_ms - reading.oldest_at_ms)
+    if reading.leased_at_ms:
+        sums.oldest_lease_ms = max(sums.oldest_lease_ms, now_ms - reading.leased_at_ms)
     if reading.balance is not None:
         _add_balance(sums, reading.balance)
 

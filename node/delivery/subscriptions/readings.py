@@ -56,6 +56,7 @@ class SubscriptionReading:
     balance: Balance | None
     oldest_at_ms: int | None = None  # since when the oldest unsettled record is due; may lie ahead
     given_up_at_ms: int | None = None  # of the oldest dead letter that is on its way
+    leased_at_ms: int = 0  # of the oldest lease, if there is one
     consumers: int | None = None  # None for a stream that has only ever had readers
     owners: tuple[str, ...] = ()  # the session or the Kafka members that consume a stream
     members: int = 0  # of a Kafka group that the catalog stores; only partition 0 has them
@@ -151,6 +152,8 @@ def _read_subscription(
         reading.is_polled = local.pulls.is_polled(known_id)
         reading.is_redis_group = queue.group is not None
         reading.given_up_records = queue.given_up_records
+        if queue.leases:
+            reading.leased_at_ms = next(iter(queue.leases.values())).history.delivered_at_ms
         if queue.dead_letters:
             reading.given_up_at_ms = next(iter(queue.dead_letters.values())).given_up_at_ms
         return reading, queue

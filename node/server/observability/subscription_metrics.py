@@ -26,6 +26,7 @@ from node.server.observability.selection import OTHERS, most_notable
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.copies import is_inert
 from node.store.metadata.objects.group_summary import monitored_subscriptions
+from node.store.metadata.policies.active_controls import active_controls
 from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.read_only import id_in
 from node.store.metadata.topics.model import (
@@ -77,6 +78,8 @@ _GAUGES = {
         "Message TTL of a queue that has a dead-letter exchange and is led by this node."
     ),
     "passive": "Is 1 if the topic is read-only or an inert copy, so that no consumer is expected.",
+    "paused": "Is 1 while the subscription is paused.",
+    "rate_limit_per_second": "The subscription's limit of deliveries, over all nodes.",
     "polled": (
         "Is 1 if a partition led by this node has served a pull from the queue within 5 minutes."
     ),
@@ -176,7 +179,7 @@ class SubscriptionSums:
         self._series["consumers"].update(self._members)
         for labels, readings in self._readings.items():
             if labels in shown:
-                self._add_settings(labels, readings[0].row)
+                self._add_settings(labels, readings[0].row, now_ms)
             for reading in readings:
                 self._add_reading(labels if labels in shown else (OTHERS, OTHERS), reading, now_ms)
                 yield
@@ -210,6 +213,7 @@ class SubscriptionSums:
         stuck_backlog = backlog if is_stuck else 0
         stuck_age_ms = age_ms if is_stuck else 0
         attended_age_ms = 0 if is_unattended else age_ms
+        has_controls = active_controls(self._catalog, readings[0].row, now_ms) is not None
         return (
             stuck_backlog,
             stuck_age_ms,
@@ -219,6 +223,7 @@ class SubscriptionSums:
             unaccounted,
             removed_at_ms,
             is_consumed,
+            has_controls,
         )
 
     def _waits_on_purpose(self, topic: str, row: Subscription, age_ms: int) -> bool:
@@ -230,7 +235,13 @@ class SubscriptionSums:
             return None
         return settings_with_policies(self._catalog, row).delay_ms
 
-    def _add_settings(self, labels: Labels, row: Subscription) -> None:
+    def _add_settings(self, labels: Labels, row: Subscription, now_ms: int) -> None:
+        if (controls := active_controls(self._catalog, row, now_ms)) is not None:
+            if controls.paused:
+                self._series["paused"][labels] = 1
+            if controls.rate_limit:
+                per_second = controls.rate_limit * 1000 / controls.rate_period_ms
+                self._series["rate_limit_per_second"][labels] = per_second
         if (delay_ms := self._delay_ms(row)) is not None:
             self._series["delay_seconds"][labels] = delay_ms / 1000
         topic, _ = labels

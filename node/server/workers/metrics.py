@@ -35,6 +35,7 @@ LARGEST = frozenset(
         *("rocksdb_immutable_memtables", "schedule_overdue_seconds", "subscription_passive"),
         *("mirror_state", "mirror_lag_seconds", "mirror_stopped", "remote_store_failing"),
         *("remote_store_unowned", "subscription_last_removal_timestamp_seconds"),
+        *("subscription_paused", "subscription_rate_limit_per_second"),
         *("failing_login_providers", "problem"),
         *("encryption_clear_text", "encryption_problems", "encryption_key_info"),
         *("transfer_remaining_seconds", "shared_topics", "memory_alarm"),

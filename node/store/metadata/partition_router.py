@@ -84,6 +84,7 @@ class PartitionRouter:
         self.node_id = cluster.node_id
         self.running_clock = cluster.running_clock
         self.load = cluster.load
+        self.wall_ms = cluster.time.now_ms
         self._cluster = cluster
         self._replicas = replicas
         self.attention = replicas.attention

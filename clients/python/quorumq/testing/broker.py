@@ -58,7 +58,8 @@ class MemoryBroker:
     Everything else raises FeatureNotEnabled. That includes compaction, adding partitions, the
     selector of a consumer or a pull, and the queue settings `filter`, `selector`, `message_groups`,
     `tenant_header`, `single_active_consumer`, `leased_records_max`, `dead_letter_expired`,
-    `idle_expiry_ms`, `accept_late_acks`, `count_every_delivery` and `lease_total_ms_max`.
+    `idle_expiry_ms`, `accept_late_acks`, `count_every_delivery`, `lease_total_ms_max`, `paused`,
+    `paused_until_ms`, `rate_limit` and `rate_period_ms`.
 
     Create it while the event loop is running.
     """

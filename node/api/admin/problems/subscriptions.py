@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Iterator
 
 from node.api.admin.problems.model import NOTICE, WARNING, problem
+from node.base.control_text import described_limit, described_pause
 from node.base.rpc.readable_names import readable
 from node.base.units import counted, shown_duration
 from node.store.metadata.topics.labels import owners_label
@@ -44,7 +45,10 @@ def subscription_problems(
         advice = "They are being retried. Trace one to read why its attempts failed"
         yield problem("failing_records", NOTICE, summary, advice, value=count)
     yield from _dead_letter_problems(one)
-    yield from _backlog_problems(one, dead_letters, earlier_peak)
+    if one.controls.paused:
+        yield _pause_problem(one, now_ms)
+    else:
+        yield from _backlog_problems(one, dead_letters, earlier_peak)
     count = one.retention_dropped_records
     if count and now_ms - one.retention_dropped_at_ms < _LOSS_SHOWN_MS:
         summary = f"retention has removed {counted(count, 'unprocessed record')} from {_label(one)}"
@@ -70,6 +74,12 @@ def _backlog_problems(
             advice = f"It has a backlog of {counted(due, 'record')}. {_remedy(one)}"
             summary = f"{_label(one)} has no consumers"
             yield problem("no_consumers", NOTICE, summary, advice, value=due)
+    elif one.controls.rate_limit and one.oldest_lease_ms <= _UNSETTLED_MS_MAX:
+        # The limit explains an old backlog, but not a consumer that holds a record for so long.
+        if due > 0 and one.oldest_unsettled_ms > BEHIND_MS:
+            summary = f"{_label(one)} is {described_limit(one.controls)}"
+            advice = f"It has a backlog of {counted(due, 'record')}"
+            yield problem("rate_limited", NOTICE, summary, advice, value=due)
     elif one.oldest_unsettled_ms > _UNSETTLED_MS_MAX:
         age_ms = one.oldest_unsettled_ms
         summary = f"a record has been unsettled in {_label(one)} for {shown_duration(age_ms)}"
@@ -82,6 +92,13 @@ def _backlog_problems(
             " consumers or make them faster"
         )
         yield problem("backlog_grows", NOTICE, summary, advice, value=one.backlog_records)
+
+
+def _pause_problem(one: pb.SubscriptionStatistics, now_ms: int) -> pb.Problem:
+    left = shown_duration(max(0, one.controls.paused_until_ms - now_ms))
+    summary = f"{_label(one)} is {described_pause(one.controls, f'for another {left}')}"
+    advice = f"It has a backlog of {counted(one.backlog_records, 'record')}"
+    return problem("paused", NOTICE, summary, advice, value=one.backlog_records)
 
 
 def _remedy(one: pb.SubscriptionStatistics) -> str:

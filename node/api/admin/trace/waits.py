@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from zlib import crc32
 
+from node.base.control_text import shown_rate
 from node.base.filters.jms_fields import selector_lookup
 from node.base.filters.selector import compile_selector
 from node.base.work.pace import time_slice
@@ -19,6 +20,7 @@ from node.partition.machine import PartitionMachine
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Waiting
 from node.partition.transactions import OpenTransaction
+from node.store.metadata.topics.delivery_controls import UNTIL_RESUMED
 from node.store.metadata.topics.subscription_settings import QueueSettings
 from node.store.replica.open_transactions import id_of
 from quorumq.v1 import admin_pb2 as pb
@@ -50,6 +52,8 @@ def queue_waits(
     """Returns every known reason to wait. Without `leader`, only replicated state is used.
     `sessionless_consumers` counts the Redis and MQTT clients, which `leader` does not list."""
     waits = [*_time_waits(subject, settings)]
+    if settings.is_paused(subject.now_ms):
+        waits.append(_pause_wait(settings))
     if leader is not None:
         waits += _policy_waits(subject, leader)
         waits += _group_waits(subject, leader)
@@ -62,6 +66,10 @@ def queue_waits(
     if queue.leased_records >= settings.leased_records_max:
         text = f"The partition has reached leased_records_max ({settings.leased_records_max})."
         waits.append(pb.TraceWait(reason=pb.WAIT_REASON_LEASE_LIMIT, message=text))
+    if settings.rate is not None and not waits:
+        rate = shown_rate(settings.rate.deliveries, settings.rate.period_ms)
+        text = f"Deliveries are limited to {rate}."
+        waits.append(pb.TraceWait(reason=pb.WAIT_REASON_RATE_LIMITED, message=text))
     if sessionless_consumers and not waits:
         text = (
             "It is ready, and waits until a Redis or MQTT client takes it."
@@ -71,6 +79,12 @@ def queue_waits(
     elif leader is not None and not sessionless_consumers:
         waits += _consumer_waits(subject, settings, leader, is_ready=not waits)
     return waits
+
+
+def _pause_wait(settings: QueueSettings) -> pb.TraceWait:
+    until_ms = None if settings.pause_end_ms == UNTIL_RESUMED else settings.pause_end_ms
+    text = "Deliveries are paused."
+    return pb.TraceWait(reason=pb.WAIT_REASON_PAUSED, message=text, until_ms=until_ms)
 
 
 def _expires_at_ms(subject: Subject, settings: QueueSettings) -> int:
