@@ -256,7 +256,7 @@ soak: setup ## Check resource use over an accelerated week of traffic
 	$(PY) -m bench soak
 
 demo: setup ## Run the guided demonstration on three local nodes
-	$(PY) -m node.demo
+	$(PY) -m node.cli.demo
 
 cluster: setup ## Run three local nodes until interrupted
 	$(PY) -m node.cli.local

@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import os
-import runpy
 import shutil
 import tempfile
 from collections.abc import Iterable, Mapping, Sequence
@@ -314,8 +313,3 @@ class LocalCluster:
             node.kill()
         if not self.keep_files:
             await asyncio.to_thread(shutil.rmtree, self.base_dir, ignore_errors=True)
-
-
-if __name__ == "__main__":
-    # The command is run by name because node.cli imports this module.
-    runpy.run_module("node.cli.local", run_name="__main__")

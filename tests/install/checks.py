@@ -29,7 +29,6 @@ EXTRAS = {
         f"node.protocols.sources.redis.{name}": "redis"
         for name in ("driver", "link", "replies", "stream", "watch")
     },
-    "node.testing": "pytest",
     "quorumq.otel": "opentelemetry",
     "quorumq.testing.fixtures": "pytest",
 }

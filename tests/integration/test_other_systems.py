@@ -73,7 +73,7 @@ async def test_the_production_check_fails_despite_a_memory_limit():
 @pytest.mark.exhaustive
 @pytest.mark.timeout(600)
 async def test_the_demo_passes():
-    result = python("-m", "node.demo")
+    result = python("-m", "node.cli.demo")
     assert result.returncode == 0, result.stdout + result.stderr
 
 

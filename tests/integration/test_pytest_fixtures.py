@@ -38,7 +38,7 @@ def test_each_test_starts_empty(attempt, quorumq_cluster, quorumq_client):
 SECURE = """
 import pytest
 
-pytest_plugins = ["node.testing"]
+pytest_plugins = ["quorumq.testing.fixtures"]
 
 @pytest.fixture(scope="session")
 def quorumq_options():
@@ -52,13 +52,6 @@ def test_the_application_keeps_its_modules(quorumq_client):
     assert not {"node", "cluster"} & set(sys.modules)
     import cluster, node
     assert cluster.OWNER == node.OWNER == "application"
-"""
-
-LOCAL_CLUSTER = """
-from node.local_cluster import LocalCluster
-
-def test_the_cluster_is_in_this_process(quorumq_cluster):
-    assert isinstance(quorumq_cluster, LocalCluster)
 """
 
 DEFINITIONS = """
@@ -102,9 +95,9 @@ async def test_the_documented_examples_pass_and_tests_are_isolated(tmp_path, mon
 
 
 @pytest.mark.longer
-async def test_the_former_plugin_runs_a_secure_cluster_of_three_nodes(tmp_path):
-    files = {"conftest.py": SECURE, "test_it.py": LOCAL_CLUSTER + ISOLATION}
-    assert "3 passed" in run_suite(tmp_path, files, "-p", "tests.integration.forks")
+async def test_the_plugin_runs_a_secure_cluster_of_three_nodes(tmp_path):
+    files = {"conftest.py": SECURE, "test_it.py": ISOLATION}
+    assert "2 passed" in run_suite(tmp_path, files)
 
 
 @pytest.mark.longer

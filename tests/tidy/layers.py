@@ -22,7 +22,7 @@ def _each(package: str, names: str) -> tuple[str, ...]:
 
 
 # Users import or run these by name, so they stay at the top of node/. They rank with node.cli.
-PUBLIC = _each("node", "__main__ config console demo local_cluster local_node testing workers")
+PUBLIC = _each("node", "__main__ console local_cluster local_node workers")
 
 _TLS = _each("cluster", "peer_tls tls_stream")
 # The part of cluster/ that node/ may use. It excludes Raft and the host.
@@ -85,7 +85,6 @@ RESTRICTED = {
         ),
         *("quorumq.v1", *_CLUSTER_API),
     ),
-    "node.testing": ("node.local_cluster", "quorumq"),
     "cluster": (),
     "quorumq": (),
     "bench": ("quorumq", "jepsen.log_scan"),
@@ -175,7 +174,6 @@ LIBRARIES = {
     "node.base.rpc": "grpc google.rpc",
     "node.base.tls": "cryptography",
     "node.local_node": "grpc grpc_health",
-    "node.testing": "pytest",
     "quorumq.testing.fixtures": "pytest",
     "node.workers": "uvloop",
     "quorumq": "grpc google.rpc grpc_status h2 opentelemetry pydantic pydantic_core zstandard",

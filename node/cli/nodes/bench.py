@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import secrets
 from contextlib import AsyncExitStack
-from dataclasses import replace
 from typing import Any
 
 import click
@@ -69,13 +68,11 @@ _load_options = options(
 @option.positive("--partitions", help="Number of partitions. Default: 3.")
 @config_option(pb.TopicConfig)
 @option.flag("--json", "as_json", help="Same as -o jsonl.")
-@click.option("--nodes-external", hidden=True, help="Former name of --server.")
 def command(
     scenario: str,
     partitions: int | None,
     more: tuple[str, ...],
     as_json: bool,
-    nodes_external: str | None,
     **load: Any,
 ) -> None:
     """Measure the throughput and latency of a running cluster.
@@ -90,8 +87,6 @@ def command(
     Latency is measured per batch, until it is stored or, for a queue, received. With --rate, it
     includes the time that a batch was behind schedule.
     """
-    if nodes_external:
-        click.get_current_context().obj = replace(current_settings(), servers=nodes_external)
     profile = _profile(scenario, load, current_settings().timeout_s)
     config: dict[str, Any] = {
         "partitions": 3,

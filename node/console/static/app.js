@@ -78,8 +78,7 @@ const MENU = {
     {
       id: "routing",
       label: "Routing",
-      // Links of earlier releases lead to the queues through a tab of this view.
-      view: ([tab]) => (tab === "queues" ? html`<${Queues} />` : html`<${Routing} tab=${tab} />`),
+      view: ([tab]) => html`<${Routing} tab=${tab} />`,
     },
     { id: "schedules", label: "Schedules", view: () => html`<${Schedules} />` },
     { id: "policies", label: "Policies", view: () => html`<${Policies} />` },

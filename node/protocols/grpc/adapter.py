@@ -21,7 +21,6 @@ from node.base.rpc.errors import RequestRefused, bad_request, reason_of, refused
 from node.base.rpc.methods import PRODUCE, PRODUCE_STREAM
 from node.base.work.budget import InputTurns
 from node.base.work.steps import Steps
-from node.protocols.grpc.legacy_clients import with_legacy_clients
 from node.protocols.grpc.origins import GrpcCall
 from node.protocols.grpc.request_size import LIST_ITEMS_MAX, check_request
 from quorumq.channel import CLUSTER_ID_HEADER, CallFailed, Kind, Method
@@ -51,7 +50,7 @@ class GrpcAdapter:
     def generic_handlers(self, handlers: Mapping[str, Handler]) -> list[grpc.GenericRpcHandler]:
         """Groups the handlers, which are given by path, into one for each service."""
         services: dict[str, dict[str, grpc.RpcMethodHandler[Any, Any]]] = {}
-        for path, handler in with_legacy_clients(handlers).items():
+        for path, handler in handlers.items():
             _, service, name = path.split("/")
             services.setdefault(service, {})[name] = self._method_handler(handler)
         return [

@@ -42,7 +42,7 @@ def check_request(path: str, request: bytes) -> Steps[None]:
             field, inner, field_weight = declared.get(number, _UNKNOWN_FIELD)
             if inner is not None and end > start:
                 unread.append((inner, data[start:end]))
-            if message is root:  # This covers the lists of legacy clients, under other numbers.
+            if message is root:
                 list_lengths[number] += 1
                 if list_lengths[number] > LIST_ITEMS_MAX:
                     raise bad_request(field, f"has more than {LIST_ITEMS_MAX} items")

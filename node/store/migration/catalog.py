@@ -21,12 +21,12 @@ from cluster.controller.model import (
     Replica,
     number_of,
 )
-from node.base.legacy_positions import start_position
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_codec import CATALOG_CODEC
 from node.store.metadata.topics.commands import AdvanceVersion, CreateSubscription, DeleteTopic
 from node.store.metadata.topics.model import Subscription, TopicCounters
 from node.v1 import legacy_pb2 as legacy
+from quorumq.v1.messaging_pb2 import StartPosition
 
 
 class CatalogTranslator:
@@ -138,8 +138,16 @@ def _updated_row(row: object) -> object:
 
 
 def _start(data: bytes) -> bytes:
-    start = start_position(legacy.LegacyStartPosition.FromString(data))
-    return b"" if start is None else start.SerializeToString()
+    old = legacy.LegacyStartPosition.FromString(data)
+    start = StartPosition()
+    match old.WhichOneof("at"):
+        case "earliest":
+            start.earliest.SetInParent()
+        case "latest":
+            start.latest.SetInParent()
+        case "time_ms":
+            start.time_ms = old.time_ms
+    return start.SerializeToString()
 
 
 def _type_name(field: str) -> str:

@@ -8,10 +8,10 @@ plugin and with none.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any
 
 import pytest
 
@@ -24,13 +24,6 @@ from quorumq.testing.launcher import apply_definitions
 from quorumq.testing.real_cluster import Cluster as Cluster
 
 
-class _Closable(Protocol):
-    async def close(self) -> None: ...
-
-
-C = TypeVar("C", bound=_Closable)
-
-
 @pytest.fixture(scope="session")
 def quorumq_options() -> Mapping[str, Any]:
     """Returns the options of the cluster. Override it to return, say, `{"nodes": 3}`."""
@@ -39,16 +32,10 @@ def quorumq_options() -> Mapping[str, Any]:
 
 @pytest.fixture(scope="session")
 def _quorumq_nodes(quorumq_options: Mapping[str, Any]) -> Iterator[tuple[Cluster, LoopThread]]:
-    yield from session_cluster(Cluster, quorumq_options)
-
-
-def session_cluster(
-    create: Callable[[Mapping[str, Any]], C], options: Mapping[str, Any]
-) -> Iterator[tuple[C, LoopThread]]:
     """Yields a cluster and the thread that runs its coroutines, and then closes both."""
     # A node ends with the thread that started it, so that thread lives for the whole session.
     with closing(LoopThread()) as thread:
-        cluster = create({"nodes": 1, **options})
+        cluster = Cluster({"nodes": 1, **quorumq_options})
         try:
             yield cluster, thread
         finally:

@@ -1,4 +1,4 @@
-"""`python -m node.demo` runs the guided demonstration."""
+"""`python -m node.cli.demo` runs the guided demonstration."""
 
 import sys
 
