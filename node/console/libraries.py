@@ -15,7 +15,6 @@ import json
 import os
 import sys
 import tarfile
-import tempfile
 import urllib.request
 from dataclasses import dataclass
 from pathlib import Path
@@ -111,9 +110,7 @@ def _tarball(package: LockedPackage) -> bytes:
     # The cache is optional: the home folder may be read-only.
     with contextlib.suppress(OSError):
         cache.mkdir(parents=True, exist_ok=True)
-        with tempfile.NamedTemporaryFile(dir=cache, delete=False) as partial:
-            partial.write(tarball)
-        os.replace(partial.name, cache / package.file_name)
+        (cache / package.file_name).write_bytes(tarball)  # A partial one fails the hash above.
     return tarball
 
 

@@ -13,7 +13,6 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 from cluster.api import Transfers
 from cluster.controller.model import CONTROLLER_GROUP_ID
-from node import testing
 from node.base.counters import FLUSH_BOUNDS, Histogram, NodeCounters
 from node.base.tls.authority import CertificateAuthority
 from node.log.tiering.status import TieringStatus
@@ -23,6 +22,7 @@ from node.server.observability.replica_metrics import replica_metrics
 from node.server.workers.metrics import worker_metrics
 from node.store.metadata.catalog import TopicCatalog
 from node.store.storage.encryption import EncryptionStatus
+from quorumq.testing import fixtures
 from tests.tidy.source import ROOT
 
 # What follows a metric's name where it is read; a page calls a histogram as a whole by its name.
@@ -147,7 +147,7 @@ def test_whoever_reads_a_metric_knows_its_name() -> None:
         text=True,
         check=True,
     )
-    read = sorted({*places.stdout.split()} - {*vars(testing)})  # Fixtures share the prefix.
+    read = sorted({*places.stdout.split()} - {*vars(fixtures)})  # Fixtures share the prefix.
     assert len(read) > 10
     assert [name for name in read if name not in names] == []
 

@@ -14,6 +14,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from node.base.durable_files import write_durably
 from node.base.tls.authority import CA_LIFETIME, CERTIFICATE_LIFETIME, CertificateAuthority, KeyPair
 from node.base.tls.certificates import (
     TlsFileError,
@@ -193,19 +194,7 @@ def _write_pair(files: tuple[Path, Path], pair: KeyPair, *, replace: bool = Fals
 
 
 def _write(path: Path, content: bytes, mode: int, *, replace: bool = False) -> None:
-    temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     try:
-        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
-        try:
-            with open(descriptor, "wb") as file:
-                file.write(content)
-                file.flush()
-                os.fsync(file)
-            if replace:
-                temporary.replace(path)
-            else:
-                os.link(temporary, path)  # Unlike a rename, this fails if the target exists.
-        finally:
-            temporary.unlink(missing_ok=True)
+        write_durably(path, content, mode=mode, replace=replace)
     except OSError as error:
         raise TlsFileError(f"cannot write {path}: {error.strerror}") from None

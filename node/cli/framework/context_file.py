@@ -5,13 +5,13 @@ from __future__ import annotations
 import fcntl
 import json
 import os
-import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from node.base.durable_files import write_durably
 from node.cli.framework import failures
 from quorumq.secret_files import read_text
 from quorumq.security_options import VARIABLES, ConnectOptions
@@ -98,15 +98,7 @@ def write_private(path: Path, text: str) -> None:
     if os.path.exists(path) and not os.path.isfile(path):
         raise _not_written(path, OSError(0, "it is not a regular file"))
     try:
-        descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
-        try:
-            with open(descriptor, "w", encoding="utf-8") as file:
-                file.write(text)
-                file.flush()
-                os.fsync(descriptor)
-            os.replace(temporary, path)
-        finally:
-            Path(temporary).unlink(missing_ok=True)
+        write_durably(path, text.encode())
     except OSError as error:
         raise _not_written(path, error) from None
 

@@ -14,6 +14,7 @@ from tempfile import TemporaryDirectory
 
 from node.base.config import ACTIVEMQ_LISTENERS, MQTT_LISTENERS, WILDCARD_HOSTS
 from node.base.config.standalone import STANDARD_PORTS
+from node.base.durable_files import write_durably
 from node.base.tls.certificates import TlsFileError
 from node.base.tls.directory import LOOPBACK_HOSTS, TlsDirectory
 from node.cli.framework import failures
@@ -137,12 +138,7 @@ def has_layout(directory: Path) -> bool:
 
 
 def save_layout(directory: Path, layout: DevLayout) -> None:
-    """Writes the layout atomically."""
-    temporary = directory / f"{_LAYOUT_FILE}.tmp"
-    with temporary.open("w") as file:
-        print(json.dumps(asdict(layout)), file=file, flush=True)
-        os.fsync(file)
-    temporary.replace(directory / _LAYOUT_FILE)
+    write_durably(directory / _LAYOUT_FILE, f"{json.dumps(asdict(layout))}\n".encode())
 
 
 def tls_directory(directory: Path) -> TlsDirectory:

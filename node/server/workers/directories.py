@@ -6,9 +6,9 @@ import shutil
 from pathlib import Path
 
 from node.base.config import WORKERS_DIRECTORY, WORKERS_MAX
+from node.base.durable_files import sync_directory
 from node.base.file_access import list_directory
 from node.base.startup import using_folder
-from node.store.storage.durability import sync_directory
 
 _DELETED = ".deleted"
 

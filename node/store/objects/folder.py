@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import tempfile
+import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from node.base.durable_files import sync_directory, write_durably
 from node.store.objects.store import StoredFile, StoreFailed
-from node.store.storage.durability import sync_directory
 
 TEMPORARY = "tmp/"
 
@@ -36,17 +36,7 @@ class FolderStore:
         with self._reporting():
             _make_folder(staging)
             _make_folder(path.parent)
-            descriptor, temporary = tempfile.mkstemp(prefix=prefix, dir=staging)
-            try:
-                with open(descriptor, "wb") as file:
-                    file.write(data)
-                    file.flush()
-                    os.fsync(descriptor)
-                os.replace(temporary, path)
-            except OSError:
-                Path(temporary).unlink(missing_ok=True)
-                raise
-            sync_directory(path.parent)
+            write_durably(path, data, via=staging / f"{prefix}{secrets.token_hex(8)}")
 
     def get(self, name: str, start: int = 0, length: int | None = None) -> bytes | None:
         with self._reporting(), suppress(FileNotFoundError), open(self._root / name, "rb") as file:

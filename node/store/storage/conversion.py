@@ -23,8 +23,8 @@ from pathlib import Path
 
 from cluster.interfaces import CorruptRow, StorageError
 from node.base.background.timing import backoff_s, poll_until
+from node.base.durable_files import sync_directory
 from node.base.rpc.call import Deadline
-from node.store.storage.durability import sync_directory
 from node.store.storage.engine_sealed import END, SealedEngine
 
 logger = logging.getLogger(__name__)

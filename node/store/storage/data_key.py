@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cluster.interfaces import CorruptRow, Engine, EngineReader
+from node.base.durable_files import write_durably
 from node.base.encryption.keys import Key, Keyring, wrapping_key_id
 from node.base.encryption.sealer import BrokenSeal, Sealer
 from node.base.file_access import ensure_readable
 from node.base.startup import DataFolderUnusable, StartupError, WrongKey
-from node.store.storage.durability import write_durably
 from node.store.storage.engine_sealed import SealedEngine
 from node.store.storage.value_cipher import DATA_KEY_ID
 

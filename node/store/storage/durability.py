@@ -31,6 +31,7 @@ from pathlib import Path
 
 from cluster.interfaces import StorageError
 from node.base.counters import FLUSH_BOUNDS, Histogram
+from node.base.durable_files import sync_directory
 from node.base.system_calls import flush_data
 
 _log = logging.getLogger(__name__)
@@ -237,23 +238,3 @@ def _decode_slot(content: bytes, at: int) -> int | None:
         return None
     number: int = _SLOT.unpack(slot)[1]
     return number if slot == _encode_slot(number) else None
-
-
-def sync_directory(path: Path) -> None:
-    """Makes creations, renames and deletions in the directory durable. Raises OSError."""
-    directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
-
-
-def write_durably(path: Path, content: bytes, *, via: Path | None = None) -> None:
-    """Writes and syncs a file. With a temporary path `via`, that is atomic. Raises OSError."""
-    with (via or path).open("wb") as file:
-        file.write(content)
-        file.flush()
-        os.fsync(file.fileno())
-    if via is not None:
-        via.rename(path)
-    sync_directory(path.parent)

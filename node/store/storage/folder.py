@@ -37,6 +37,7 @@ from typing import Any
 
 from cluster.interfaces import Engine, LostDurableData, StorageError, shown
 from node.base.config import WORKERS_DIRECTORY, default_of
+from node.base.durable_files import sync_directory, write_durably
 from node.base.encryption.keys import Key, Keyring
 from node.base.private_files import make_tree_private
 from node.base.startup import (
@@ -51,7 +52,7 @@ from node.base.startup import (
 from node.base.system_calls import allocate, birth_time_ns
 from node.store.storage import data_key
 from node.store.storage.data_key import DataKey
-from node.store.storage.durability import has_legacy_layout, sync_directory, write_durably
+from node.store.storage.durability import has_legacy_layout
 from node.store.storage.engine import EngineSettings, RocksEngine, delete_unfinished_files
 from node.store.storage.page_tree import hide_names
 

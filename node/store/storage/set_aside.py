@@ -10,11 +10,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cluster.interfaces import LostDurableData
+from node.base.durable_files import write_durably
 from node.base.encryption.keys import Keyring
 from node.base.file_access import ACCESS_ERRNOS
 from node.base.startup import StartupError, using_folder
 from node.store.storage.data_key import load_key, open_note, seal_note
-from node.store.storage.durability import write_durably
 from node.store.storage.folder import (
     DIVERGED,
     ENGINE,

@@ -18,9 +18,9 @@ from dataclasses import asdict, dataclass
 from enum import StrEnum, auto
 from pathlib import Path
 
+from node.base.durable_files import sync_directory, write_durably
 from node.base.startup import DataFolderUnusable, WrongDataFolder
 from node.store.storage.data_key import open_note, seal_note
-from node.store.storage.durability import sync_directory, write_durably
 from node.store.storage.folder import (
     APPLIED_DEFINITIONS,
     STANDALONE,

@@ -11,6 +11,7 @@ from random import Random
 import pytest
 
 from cluster.interfaces import CorruptRow
+from node.base import durable_files
 from node.base.background.timing import poll_until
 from node.base.encryption.key_file import create_key_file, rotate_key_file
 from node.base.encryption.key_source import KeySource
@@ -272,7 +273,7 @@ async def test_a_conversion_continues_after_a_crash(path, tmp_path, source, step
 async def test_turning_it_on_survives_a_crash_between_its_files(path, source, syncs, monkeypatch):
     rows, count = clear_folder(path, 4), itertools.count()
     with monkeypatch.context() as patch:
-        for module in (durability, folders):
+        for module in (durable_files, durability, folders):
             patch.setattr(module, "sync_directory", lambda _: 1 / (syncs - next(count)))
         with pytest.raises(ZeroDivisionError):
             opened(path, source)
@@ -413,7 +414,7 @@ async def test_the_filters_of_format_5_are_hidden_despite_a_crash(path, source, 
     assert files_with_secret(path)
     count = itertools.count()
     with monkeypatch.context() as patch:
-        patch.setattr(durability, "sync_directory", lambda _: 1 / (syncs - next(count)))
+        patch.setattr(durable_files, "sync_directory", lambda _: 1 / (syncs - next(count)))
         with pytest.raises(ZeroDivisionError):
             opened(path, source)
     await check_conversion(path, source, {})
