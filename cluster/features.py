@@ -123,3 +123,4 @@ UNSEEN_RECORDS: Final = 30  # A queue that counts every delivery can have suspec
 KEPT_LETTERS: Final = 30  # A queue keeps the dead letters that have nowhere to go.
 KEY_HASHES: Final = 30  # A topic names the hash of its keys, and a change raises its epoch.
 DELIVERY_CONTROLS: Final = 30  # A queue can be paused, and its deliveries limited to a rate.
+PROTECTION: Final = 30  # The catalog refuses to delete a protected topic or subscription.

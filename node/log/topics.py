@@ -38,6 +38,8 @@ from node.store.metadata.partition_router import PartitionRouter, full_name
 from node.store.metadata.policies.matching import ResourceKind, Subject
 from node.store.metadata.policies.subjects import named_subject
 from node.store.metadata.policies.topics import policy_factor, topic_factor
+from node.store.metadata.protection import NOT_FOR_TEMPORARY_QUEUES, stores_temporary_queue
+from node.store.metadata.protection_checks import require_unprotected_records
 from node.store.metadata.public_rows import topic_config, topic_info
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics.growth import grown
@@ -102,6 +104,8 @@ class AdminTopics:
             self.tiering.check_limits(None, config, "config")
             if config.key_hash:
                 await self.router.ensure_cluster_version(features.KEY_HASHES)
+            if config.protected:
+                await self.router.ensure_cluster_version(features.PROTECTION)
             if request.validate_only:
                 return pb.CreateTopicResponse(topic=self._preview(make()))
             created_id = await self._create(make, deadline)
@@ -230,6 +234,8 @@ class AdminTopics:
         await self.tiering.check_change(topic, command.settings, deadline)
         if pb.TopicConfig.FromString(command.settings).key_hash != settings_of(topic).key_hash:
             await self.router.ensure_cluster_version(features.KEY_HASHES)
+        if pb.TopicConfig.FromString(command.settings).protected:
+            await self.router.ensure_cluster_version(features.PROTECTION)
         if command.moves_keys:
             await self.growth.check_partitions(topic, deadline)
 
@@ -291,6 +297,8 @@ class AdminTopics:
         problems = violations(new, feature_level_max=self._feature_level)
         named_fields = request.update_mask.paths or [f.name for f, _ in request.config.ListFields()]
         problems += _forbidden_changes(name, topic, old, new, named_fields)
+        if new.protected > old.protected and stores_temporary_queue(self.access.catalog, topic):
+            problems.append(("config.protected", NOT_FOR_TEMPORARY_QUEUES))
         _refuse_violations(problems)
         if new.partitions > topic.partitions:
             for row in self.access.catalog.subscriptions_of(topic.number):
@@ -341,6 +349,7 @@ class AdminTopics:
             lost = list(filterfalse(self._has_replica, topic.group_ids))
             await replace_lost_groups(self.cluster, self.access, lost, deadline)
             return pb.DeleteTopicResponse(topic_id=topic.topic_id)
+        require_unprotected_records(catalog, topic)
         command = t.DeleteTopic(topic_id=topic.topic_id)
         await self.access.command(lambda: command, c.Done, deadline)
         return pb.DeleteTopicResponse(topic_id=command.topic_id)
@@ -392,13 +401,14 @@ def _refuse_violations(problems: list[tuple[str, str]]) -> None:
 def _refuse_other_settings(topic: Topic, config: pb.TopicConfig, by_policy: int) -> None:
     """Raises RequestRefused ALREADY_EXISTS unless the settings asked for are those that hold.
     A replication factor or feature level that is not given may be any: the default depends on the
-    nodes that there were. So may a key hash, and any number of partitions that the topic has had is
-    accepted, so that programs which create their topics at startup keep working."""
+    nodes that there were. So may a key hash and the protection, and any number of partitions that
+    the topic has had is accepted, so that programs which create their topics at startup keep
+    working."""
     asked = with_defaults(config)
     existing = with_defaults(topic_config(topic))
     if any(len(growth.boundary_offsets) == asked.partitions for growth in topic.growths):
         asked.partitions = existing.partitions
-    for name in ("replication_factor", "feature_level", "key_hash"):
+    for name in ("replication_factor", "feature_level", "key_hash", "protected"):
         if not config.HasField(name):
             setattr(asked, name, getattr(existing, name))
     asked.ClearField("placement")
@@ -448,7 +458,7 @@ def stored_settings(config: pb.TopicConfig, feature_level: int, pending: int) ->
         kept.replication_factor = pending
     if not kept.dedup_overflow:
         kept.ClearField("dedup_overflow")  # older nodes could not read UNSPECIFIED
-    for name in (*TIERING_FIELDS, "key_hash"):
+    for name in (*TIERING_FIELDS, "key_hash", "protected"):
         if not getattr(kept, name):
             kept.ClearField(name)  # The settings then have no field that older nodes lack.
     if not kept.HasField("feature_level"):

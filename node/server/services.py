@@ -137,6 +137,7 @@ from node.messaging.mqtt.topic_copies import TopicCopies
 from node.messaging.mqtt.wills import publish_will
 from node.messaging.policies.arrivals import ArrivalEstimator
 from node.messaging.policies.impact import ImpactEstimator
+from node.messaging.policies.protected_losses import ProtectedLosses
 from node.messaging.policies.service import PolicyService
 from node.messaging.policies.sweeper import PolicySweeper
 from node.messaging.queues.counting import QueueCounter
@@ -235,7 +236,7 @@ class Services:
             router.catalog,
             self._tasks,
             is_leased=self._barrier.is_current,
-            guard=lambda: self._recorder,
+            guards=lambda: (self._protected_losses, self._recorder),
         )
         self._objects = CatalogObjects(self._access, self._random)
         self._events = EventLog(cluster, router, counters, self._tasks)
@@ -263,6 +264,9 @@ class Services:
         find_queue = self._consuming.dispatchers.queue_leader
         self._estimator = ImpactEstimator(
             router, self._queues, find_queue, self._consuming.dead_letter_check, self._routing.work
+        )
+        self._protected_losses: ProtectedLosses = ProtectedLosses(
+            router.catalog, self._estimator, self._wall_ms, self._barrier.spread
         )
         self._arrivals = ArrivalEstimator(router.catalog, self._estimator, self._wall_ms)
         self._mirror_context = MirrorContext(

@@ -41,7 +41,8 @@ _CATALOG_MACHINE = _each(
     "catalog denied_sources former_queues holding_queues restore routing security "
     "objects.apply objects.commands objects.model objects.virtual_hosts "
     "copies events.model events.names events.tables kinds mirrors policies.scope renaming sweeps "
-    "refusals shared topics.apply topics.commands topics.growth topics.model topics.tables",
+    "protection refusals shared "
+    "topics.apply topics.commands topics.growth topics.model topics.tables",
 )
 
 # Deterministic code imports only what is listed here, and nothing of IMPURE.
@@ -114,6 +115,11 @@ EXCEPTIONS = {
     ("node.store.metadata.mirrors.selection",): (
         *_each("node.store.metadata", "policies.patterns topics.names"),
         "quorumq.v1",
+    ),
+    # The catalog refuses to delete what a stored setting or a policy protects.
+    ("node.store.metadata.protection",): (
+        *_each("node.store.metadata", "policies.matching policies.subjects"),
+        *("quorumq.v1", "google.protobuf"),
     ),
     # An event names a resource as its clients do.
     ("node.store.metadata.events.names",): ("node.store.metadata.topics.names",),

@@ -911,6 +911,7 @@ type TopicConfig struct {
 	LocalRetentionBytes   *uint64                `protobuf:"varint,18,opt,name=local_retention_bytes,json=localRetentionBytes,proto3,oneof" json:"local_retention_bytes,omitempty"`
 	LocalRetentionMs      *int64                 `protobuf:"varint,19,opt,name=local_retention_ms,json=localRetentionMs,proto3,oneof" json:"local_retention_ms,omitempty"`
 	KeyHash               *KeyHash               `protobuf:"varint,20,opt,name=key_hash,json=keyHash,proto3,enum=quorumq.v1.KeyHash,oneof" json:"key_hash,omitempty"`
+	Protected             *bool                  `protobuf:"varint,21,opt,name=protected,proto3,oneof" json:"protected,omitempty"`
 	unknownFields         protoimpl.UnknownFields
 	sizeCache             protoimpl.SizeCache
 }
@@ -1085,6 +1086,13 @@ func (x *TopicConfig) GetKeyHash() KeyHash {
 	return KeyHash_KEY_HASH_UNSPECIFIED
 }
 
+func (x *TopicConfig) GetProtected() bool {
+	if x != nil && x.Protected != nil {
+		return *x.Protected
+	}
+	return false
+}
+
 type TopicInfo struct {
 	state                    protoimpl.MessageState `protogen:"open.v1"`
 	Name                     string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -1099,6 +1107,7 @@ type TopicInfo struct {
 	IsInert                  *bool                  `protobuf:"varint,10,opt,name=is_inert,json=isInert,proto3,oneof" json:"is_inert,omitempty"`
 	FormerNames              []string               `protobuf:"bytes,11,rep,name=former_names,json=formerNames,proto3" json:"former_names,omitempty"`
 	DeniedSources            []string               `protobuf:"bytes,12,rep,name=denied_sources,json=deniedSources,proto3" json:"denied_sources,omitempty"`
+	ProtectedBy              *string                `protobuf:"bytes,13,opt,name=protected_by,json=protectedBy,proto3,oneof" json:"protected_by,omitempty"`
 	unknownFields            protoimpl.UnknownFields
 	sizeCache                protoimpl.SizeCache
 }
@@ -1215,6 +1224,13 @@ func (x *TopicInfo) GetDeniedSources() []string {
 		return x.DeniedSources
 	}
 	return nil
+}
+
+func (x *TopicInfo) GetProtectedBy() string {
+	if x != nil && x.ProtectedBy != nil {
+		return *x.ProtectedBy
+	}
+	return ""
 }
 
 type CreateTopicRequest struct {
@@ -12568,7 +12584,7 @@ var File_quorumq_v1_admin_proto protoreflect.FileDescriptor
 const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16quorumq/v1/admin.proto\x12\n" +
-	"quorumq.v1\x1a google/protobuf/field_mask.proto\x1a\x1cquorumq/v1/connections.proto\x1a\x17quorumq/v1/errors.proto\x1a\x17quorumq/v1/events.proto\x1a\x1aquorumq/v1/messaging.proto\x1a\x17quorumq/v1/queues.proto\x1a\x18quorumq/v1/records.proto\"\x9b\v\n" +
+	"quorumq.v1\x1a google/protobuf/field_mask.proto\x1a\x1cquorumq/v1/connections.proto\x1a\x17quorumq/v1/errors.proto\x1a\x17quorumq/v1/events.proto\x1a\x1aquorumq/v1/messaging.proto\x1a\x17quorumq/v1/queues.proto\x1a\x18quorumq/v1/records.proto\"\xcc\v\n" +
 	"\vTopicConfig\x12#\n" +
 	"\n" +
 	"partitions\x18\x01 \x01(\rH\x00R\n" +
@@ -12595,7 +12611,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\tplacement\x18\x11 \x01(\x0e2\x15.quorumq.v1.PlacementH\x10R\tplacement\x88\x01\x01\x127\n" +
 	"\x15local_retention_bytes\x18\x12 \x01(\x04H\x11R\x13localRetentionBytes\x88\x01\x01\x121\n" +
 	"\x12local_retention_ms\x18\x13 \x01(\x03H\x12R\x10localRetentionMs\x88\x01\x01\x123\n" +
-	"\bkey_hash\x18\x14 \x01(\x0e2\x13.quorumq.v1.KeyHashH\x13R\akeyHash\x88\x01\x01B\r\n" +
+	"\bkey_hash\x18\x14 \x01(\x0e2\x13.quorumq.v1.KeyHashH\x13R\akeyHash\x88\x01\x01\x12!\n" +
+	"\tprotected\x18\x15 \x01(\bH\x14R\tprotected\x88\x01\x01B\r\n" +
 	"\v_partitionsB\x15\n" +
 	"\x13_replication_factorB\x12\n" +
 	"\x10_retention_bytesB\x0f\n" +
@@ -12616,7 +12633,9 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"_placementB\x18\n" +
 	"\x16_local_retention_bytesB\x15\n" +
 	"\x13_local_retention_msB\v\n" +
-	"\t_key_hashJ\x06\b\xe8\a\x10\xec\a\"\xb8\x04\n" +
+	"\t_key_hashB\f\n" +
+	"\n" +
+	"_protectedJ\x06\b\xe8\a\x10\xec\a\"\xf1\x04\n" +
 	"\tTopicInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\tR\atopicId\x12/\n" +
@@ -12631,11 +12650,13 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\bis_inert\x18\n" +
 	" \x01(\bH\x03R\aisInert\x88\x01\x01\x12!\n" +
 	"\fformer_names\x18\v \x03(\tR\vformerNames\x12%\n" +
-	"\x0edenied_sources\x18\f \x03(\tR\rdeniedSourcesB\x1d\n" +
+	"\x0edenied_sources\x18\f \x03(\tR\rdeniedSources\x12&\n" +
+	"\fprotected_by\x18\r \x01(\tH\x04R\vprotectedBy\x88\x01\x01B\x1d\n" +
 	"\x1b_pending_replication_factorB\x13\n" +
 	"\x11_read_only_reasonB\x13\n" +
 	"\x11_uses_append_timeB\v\n" +
-	"\t_is_inert\"~\n" +
+	"\t_is_inertB\x0f\n" +
+	"\r_protected_by\"~\n" +
 	"\x12CreateTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12/\n" +
 	"\x06config\x18\x02 \x01(\v2\x17.quorumq.v1.TopicConfigR\x06config\x12#\n" +

@@ -211,6 +211,7 @@ type PolicySettings struct {
 	PausedUntilMs        *int64                 `protobuf:"varint,21,opt,name=paused_until_ms,json=pausedUntilMs,proto3,oneof" json:"paused_until_ms,omitempty"`
 	RateLimit            *uint32                `protobuf:"varint,22,opt,name=rate_limit,json=rateLimit,proto3,oneof" json:"rate_limit,omitempty"`
 	RatePeriodMs         *int64                 `protobuf:"varint,23,opt,name=rate_period_ms,json=ratePeriodMs,proto3,oneof" json:"rate_period_ms,omitempty"`
+	Protected            *bool                  `protobuf:"varint,24,opt,name=protected,proto3,oneof" json:"protected,omitempty"`
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
 }
@@ -404,6 +405,13 @@ func (x *PolicySettings) GetRatePeriodMs() int64 {
 		return *x.RatePeriodMs
 	}
 	return 0
+}
+
+func (x *PolicySettings) GetProtected() bool {
+	if x != nil && x.Protected != nil {
+		return *x.Protected
+	}
+	return false
 }
 
 type Policy struct {
@@ -1941,7 +1949,7 @@ var File_quorumq_v1_policies_proto protoreflect.FileDescriptor
 const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"\n" +
 	"\x19quorumq/v1/policies.proto\x12\n" +
-	"quorumq.v1\x1a\x16quorumq/v1/admin.proto\x1a\x15quorumq/v1/mqtt.proto\x1a\x17quorumq/v1/queues.proto\"\xb8\f\n" +
+	"quorumq.v1\x1a\x16quorumq/v1/admin.proto\x1a\x15quorumq/v1/mqtt.proto\x1a\x17quorumq/v1/queues.proto\"\xe9\f\n" +
 	"\x0ePolicySettings\x12)\n" +
 	"\x0emessage_ttl_ms\x18\x01 \x01(\x03H\x00R\fmessageTtlMs\x88\x01\x01\x12\"\n" +
 	"\n" +
@@ -1969,7 +1977,8 @@ const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"\x0fpaused_until_ms\x18\x15 \x01(\x03H\x14R\rpausedUntilMs\x88\x01\x01\x12\"\n" +
 	"\n" +
 	"rate_limit\x18\x16 \x01(\rH\x15R\trateLimit\x88\x01\x01\x12)\n" +
-	"\x0erate_period_ms\x18\x17 \x01(\x03H\x16R\fratePeriodMs\x88\x01\x01B\x11\n" +
+	"\x0erate_period_ms\x18\x17 \x01(\x03H\x16R\fratePeriodMs\x88\x01\x01\x12!\n" +
+	"\tprotected\x18\x18 \x01(\bH\x17R\tprotected\x88\x01\x01B\x11\n" +
 	"\x0f_message_ttl_msB\r\n" +
 	"\v_length_maxB\x13\n" +
 	"\x11_length_bytes_maxB\v\n" +
@@ -1993,7 +2002,9 @@ const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"\a_pausedB\x12\n" +
 	"\x10_paused_until_msB\r\n" +
 	"\v_rate_limitB\x11\n" +
-	"\x0f_rate_period_ms\"\xd9\x03\n" +
+	"\x0f_rate_period_msB\f\n" +
+	"\n" +
+	"_protected\"\xd9\x03\n" +
 	"\x06Policy\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +

@@ -821,6 +821,7 @@ type QueueInfo struct {
 	EffectiveDeadLetterExchange   *string                `protobuf:"bytes,31,opt,name=effective_dead_letter_exchange,json=effectiveDeadLetterExchange,proto3,oneof" json:"effective_dead_letter_exchange,omitempty"`
 	EffectiveDeadLetterRoutingKey *string                `protobuf:"bytes,32,opt,name=effective_dead_letter_routing_key,json=effectiveDeadLetterRoutingKey,proto3,oneof" json:"effective_dead_letter_routing_key,omitempty"`
 	Controls                      *DeliveryControls      `protobuf:"bytes,33,opt,name=controls,proto3,oneof" json:"controls,omitempty"`
+	ProtectedBy                   *string                `protobuf:"bytes,34,opt,name=protected_by,json=protectedBy,proto3,oneof" json:"protected_by,omitempty"`
 	unknownFields                 protoimpl.UnknownFields
 	sizeCache                     protoimpl.SizeCache
 }
@@ -1035,6 +1036,13 @@ func (x *QueueInfo) GetControls() *DeliveryControls {
 		return x.Controls
 	}
 	return nil
+}
+
+func (x *QueueInfo) GetProtectedBy() string {
+	if x != nil && x.ProtectedBy != nil {
+		return *x.ProtectedBy
+	}
+	return ""
 }
 
 type DeliveryControls struct {
@@ -2221,7 +2229,7 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\x06reason\x18\a \x01(\tR\x06reason\x12\x1a\n" +
 	"\bexchange\x18\b \x01(\tR\bexchange\x12\x1f\n" +
 	"\vrouting_key\x18\t \x01(\tR\n" +
-	"routingKey\"\xb9\f\n" +
+	"routingKey\"\xf2\f\n" +
 	"\tQueueInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12/\n" +
@@ -2251,7 +2259,8 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\aaccount\x18\x1e \x01(\v2\x1a.quorumq.v1.MessageAccountH\rR\aaccount\x88\x01\x01\x12H\n" +
 	"\x1eeffective_dead_letter_exchange\x18\x1f \x01(\tH\x0eR\x1beffectiveDeadLetterExchange\x88\x01\x01\x12M\n" +
 	"!effective_dead_letter_routing_key\x18  \x01(\tH\x0fR\x1deffectiveDeadLetterRoutingKey\x88\x01\x01\x12=\n" +
-	"\bcontrols\x18! \x01(\v2\x1c.quorumq.v1.DeliveryControlsH\x10R\bcontrols\x88\x01\x01B\x11\n" +
+	"\bcontrols\x18! \x01(\v2\x1c.quorumq.v1.DeliveryControlsH\x10R\bcontrols\x88\x01\x01\x12&\n" +
+	"\fprotected_by\x18\" \x01(\tH\x11R\vprotectedBy\x88\x01\x01B\x11\n" +
 	"\x0f_ready_messagesB\x1a\n" +
 	"\x18_unacknowledged_messagesB\f\n" +
 	"\n" +
@@ -2270,7 +2279,8 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\b_accountB!\n" +
 	"\x1f_effective_dead_letter_exchangeB$\n" +
 	"\"_effective_dead_letter_routing_keyB\v\n" +
-	"\t_controls\"\xec\x01\n" +
+	"\t_controlsB\x0f\n" +
+	"\r_protected_by\"\xec\x01\n" +
 	"\x10DeliveryControls\x12\x16\n" +
 	"\x06paused\x18\x01 \x01(\bR\x06paused\x12+\n" +
 	"\x0fpaused_until_ms\x18\x02 \x01(\x03H\x00R\rpausedUntilMs\x88\x01\x01\x12\x1b\n" +

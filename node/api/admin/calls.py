@@ -50,6 +50,7 @@ from node.messaging.routing.barrier import TopologyBarrier
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_access import FRESH_S
 from node.store.metadata.partition_router import full_name
+from node.store.metadata.protection_checks import require_discardable
 from node.store.metadata.topics.declared_changes import ROUTE_PATHS
 from node.store.metadata.topics.model import namespace_of
 from quorumq.v1 import admin_pb2 as pb
@@ -358,6 +359,11 @@ async def _get_operation(
 async def _start_redrive(
     service: AdminService, request: pb.RedriveRequest, context: RequestContext
 ) -> pb.RedriveResponse:
+    if request.discard and not request.dry_run:
+        access = service.redrives.access
+        name = request.dead_letter_topic or request.selection.dead_letter_topic
+        topic = await access.topic(name, None, Deadline.of(context))
+        require_discardable(access.catalog, topic, request)
     return await service.redrives.start(request, context, authorship_of(context.principal))
 
 

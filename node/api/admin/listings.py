@@ -10,7 +10,7 @@ from node.base.rpc.errors import RequestRefused
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.listing import escaped_prefix, scan_names, scan_topics
 from node.store.metadata.listing_pages import Page
-from node.store.metadata.public_rows import subscription_info, topic_info
+from node.store.metadata.public_rows import described_topic, subscription_info
 from node.store.metadata.shared.model import SharedRows
 from node.store.metadata.topics.model import Subscription, Topic, is_short_name, namespace_of
 from node.store.metadata.topics.name_search import NameSearch
@@ -77,7 +77,7 @@ class AdminListings:
             ranked = await self._ranking.page(request, listed, lambda one: select(one.topic), call)
             topics = [topic for _, topic in ranked]
             token = ""
-        infos = (topic_info(topic, catalog.why_read_only(topic)) for topic in topics)
+        infos = (described_topic(catalog, topic) for topic in topics)
         return pb.ListTopicsResponse(topics=infos, next_page_token=token)
 
     def _prefixes(self, namespace: str | None, prefix: str) -> list[str]:

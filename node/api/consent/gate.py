@@ -18,14 +18,17 @@ from dataclasses import dataclass
 from google.protobuf.message import Message
 
 from cluster import features
+from node.api.admin.mqtt.requests import qualified
 from node.api.admin.service import AdminService
 from node.api.consent.removals import RemovalPreviews
 from node.api.context import RequestContext
 from node.api.provisioning.preview import impact_of_declaration, impact_of_row
 from node.base.consent import counted_ends, parsed, require_consent, require_covered
+from node.base.rpc.call import Deadline
 from node.messaging.policies.service import PolicyService
 from node.messaging.queues.service import NamedQueues
 from node.messaging.queues.spec import spec_of
+from node.store.metadata.protection_checks import require_unprotected_records
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.mqtt_pb2 import (
     MQTT_DIRECTION_IN,
@@ -59,6 +62,8 @@ class ConsentGate:
         if isinstance(request, _DELETIONS) and request.consent:
             impact = await self.removals.of(request, context)
             require_covered(request.consent, impact, "this deletion")
+        if isinstance(request, DeleteMqttMappingRequest | SetMqttMappingRequest):
+            await self._check_protected_mapping(request, context)
         match request:
             case pb.AlterTopicRequest(allow_data_loss=False, validate_only=False):
                 topic = await self.admin.topics.planned_topic(deepcopy(request), context)
@@ -78,6 +83,18 @@ class ConsentGate:
                 if not self._leaders_stop_at_offsets():
                     impact = await self.removals.of(request, context)
                     require_covered(request.consent, impact, "this deletion")
+
+    async def _check_protected_mapping(
+        self, request: DeleteMqttMappingRequest | SetMqttMappingRequest, context: RequestContext
+    ) -> None:
+        """Ending an outbound mapping deletes its subscription, with the records that wait there."""
+        is_deletion = isinstance(request, DeleteMqttMappingRequest)
+        if is_deletion or request.mapping.direction == MQTT_DIRECTION_IN:
+            mapping = qualified(request.mapping, context)
+            name = await self.removals.mappings.outbound_topic(mapping, Deadline.of(context))
+            catalog = self.policies.router.catalog
+            if name and (topic := catalog.topic_by_name(name)):
+                require_unprotected_records(catalog, topic)
 
     async def _check_own_policy(
         self, request: DeclareQueueRequest, context: RequestContext

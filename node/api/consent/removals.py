@@ -28,6 +28,11 @@ from node.messaging.queues.handle import QueueHandle
 from node.messaging.queues.service import NamedQueues
 from node.messaging.schedules.directory import ScheduleDirectory
 from node.store.metadata.catalog_access import FRESH_S, CatalogAccess
+from node.store.metadata.protection_checks import (
+    require_discardable,
+    require_unprotected,
+    require_unprotected_records,
+)
 from node.store.metadata.topics.model import RETAINED_TOPIC
 from node.store.metadata.topics.queue_settings import NotForStreams
 from quorumq.v1 import admin_pb2 as pb
@@ -42,7 +47,8 @@ from quorumq.v1.queues_pb2 import DeleteQueueRequest, PurgeQueueRequest
 
 @dataclass(eq=False, repr=False)
 class RemovalPreviews:
-    """Counts what a request would remove now. Its methods raise RequestRefused."""
+    """Counts what a request would remove now. Its methods raise RequestRefused, also if a
+    protection forbids the request."""
 
     access: CatalogAccess
     admin: AdminService
@@ -104,6 +110,8 @@ class RemovalPreviews:
         request = pb.DescribeSubscriptionRequest(topic=topic, name=name)
         described = await self.admin.subscriptions.describe_subscription(request, context)
         info = described.subscription
+        catalog = self.access.catalog
+        require_unprotected(catalog, catalog.subscription_by_id(info.subscription_id))
         line = ResourceImpact(topic=info.topic, subscription=info.name)
         line.queue = self.queues.declarations.directory.name_of(info.topic, info.name)
         return RemovalCount(info.subscription_id, line), described.partitions
@@ -117,6 +125,15 @@ class RemovalPreviews:
         return count
 
     async def _stored(
+        self, topic: str, context: RequestContext, ends: Mapping[int, int] | None = None
+    ) -> RemovalCount:
+        """Works like `_count_stored`, but refuses a protected topic."""
+        count = await self._count_stored(topic, context, ends)
+        if (row := self.access.catalog.topic_by_id(count.resource_id)) is not None:
+            require_unprotected_records(self.access.catalog, row)
+        return count
+
+    async def _count_stored(
         self, topic: str, context: RequestContext, ends: Mapping[int, int] | None = None
     ) -> RemovalCount:
         """Counts the records of a topic, or those below the offsets of some partitions."""
@@ -144,7 +161,10 @@ class RemovalPreviews:
         if not request.discard:
             raise bad_request("discard", "is required, because a redrive removes nothing")
         name = request.dead_letter_topic or request.selection.dead_letter_topic
-        count = await self._stored(name, context)  # The deletion will end where the topic does now.
+        # The deletion will end where the topic does now.
+        count = await self._count_stored(name, context)
+        if (topic := self.access.catalog.topic_by_id(count.resource_id)) is not None:
+            require_discardable(self.access.catalog, topic, request)
         trial = deepcopy(request)
         trial.dry_run = True
         trial.consent = b""

@@ -33,6 +33,7 @@ from node.store.metadata.events.model import (
 from node.store.metadata.events.names import topic_resource
 from node.store.metadata.events.resources import Target
 from node.store.metadata.objects.model import QUEUE_KIND
+from node.store.metadata.policies.matching import lifts_protection, policies_of, policy_key
 from node.store.metadata.policies.precedence import QUEUE_FIELDS, TOPIC_LIMITS
 from node.store.metadata.public_rows import topic_config
 from node.store.metadata.topics.model import RETAINED_TOPIC, SHARED_TOPIC
@@ -64,7 +65,7 @@ _LIMITS = frozenset(
         *("compaction", "compaction_lag_ms", "tombstone_retention_ms"),
         *("record_bytes_max", "batch_bytes_max", "dedup_window_count", "dedup_window_ms"),
         *("failed_attempts_max", "dead_letter_topic", "dead_letter_expired", "lease_ms"),
-        *("subject_filter", "filter", "selector"),
+        *("subject_filter", "filter", "selector", "protected"),
     )
 )
 
@@ -102,6 +103,7 @@ _EFFECTS = {
     "UpdateQueue": _Effect.ALTERS,
     "DeclareQueue": _Effect.ALTERS,
 }
+_LIFTS = "it lifts the protection of this policy"
 _IN_DOUBT = "the request did not finish, and may have taken effect"
 
 
@@ -138,6 +140,7 @@ class ChangeEvents:
         """Runs an authorized operation, whose name and request are those of the audit log."""
         named = _resources(operation, request, context)
         states_before = await ask_each(named, partial(self._before, operation)) if named else []
+        is_lifting = self._lifts_protection(request, context)
         caller = caller_of(context)  # The connection may have closed by the end.
         try:
             response = await run()
@@ -148,11 +151,28 @@ class ChangeEvents:
                     self.log.add(replace(event, caller=caller))
             raise
         events = [await self._after(before, response) for before in states_before]
-        events += _administrative_events(operation, request, response, context)
+        for change in _administrative_events(operation, request, response, context):
+            events.append(
+                replace(change, detail=f"{_LIFTS}; {change.detail}") if is_lifting else change
+            )
         deadline = Deadline(min(WAIT_S, Deadline.of(context).left_s()))
         for event in filter(None, events):
             await self.log.record(replace(event, caller=caller), deadline.left_s())
         return response
+
+    def _lifts_protection(self, request: Message, context: RequestContext) -> bool:
+        """Returns whether the request deletes or narrows a policy that protects."""
+        named: policies_pb2.Policy | policies_pb2.DeletePolicyRequest
+        if isinstance(request, policies_pb2.SetPolicyRequest):
+            named = request.policy
+        elif isinstance(request, policies_pb2.DeletePolicyRequest):
+            named = request
+        else:
+            return False
+        key = named.namespace or context.namespace, named.is_operator, named.name
+        new = named if isinstance(named, policies_pb2.Policy) else None
+        policies = policies_of(self._access.catalog).policies
+        return any(policy_key(old) == key and lifts_protection(old, new) for old in policies)
 
     async def _before(self, operation: str, named: EventResource) -> _Before:
         catalog = self._access.catalog

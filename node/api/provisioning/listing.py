@@ -32,6 +32,7 @@ from node.store.metadata.listing_pages import Page
 from node.store.metadata.mirrors.selection import selection_of
 from node.store.metadata.objects.group_records import stored_group
 from node.store.metadata.policies.topics import topic_factor
+from node.store.metadata.protection import Protection, records_protection, subscription_protection
 from node.store.metadata.routing.filter_index import OWNER_ATTRIBUTE
 from node.store.metadata.shared.model import SharedRows
 from node.store.metadata.topics.kafka_configs import kafka_configs_of
@@ -121,6 +122,7 @@ class ResourceListing:
             resource.delivery.MergeFrom(
                 admin.SubscriptionConfig(kind=admin.SubscriptionKind.Name(row.kind))
             )
+            resource.protection = _text(subscription_protection(self.catalog, row))
             own_role = _queue_role(queue) if queue else self._subscription_role(topic, row)
             resource.role = max(topic_resource.role, own_role)  # the more protected of the two
             yield resource
@@ -145,6 +147,7 @@ class ResourceListing:
             former_queue=former_queue(topic.settings),
             has_default_factor=topic.is_shared or is_default,
             least_factor=least_factor,
+            protection=_text(records_protection(self.catalog, topic)),
         )
 
     def _topic_role(self, topic: Topic) -> pb.ResourceRole:
@@ -188,6 +191,10 @@ class ResourceListing:
             if any(map(selection.has_namespace, request.namespaces)):
                 return True
         return False
+
+
+def _text(protection: Protection | None) -> str:
+    return "" if protection is None else protection.text()
 
 
 def _queue_role(queue: NamedQueue) -> pb.ResourceRole:

@@ -15,6 +15,7 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, check_within
 from node.base.work.pace import paced
 from node.messaging.policies.impact_estimate import Estimate
+from node.messaging.policies.protected_losses import refuse_protected_losses
 from node.messaging.policies.service import PolicyService
 from node.messaging.queues.replicated.directory import QueueDirectory
 from node.messaging.routing.topology import check_binding
@@ -62,7 +63,7 @@ class CallPreview:
     ) -> PolicyImpact:
         plan = _Plan(self.policies, context, Deadline(Deadline.of(context).left_s() / 2))
         plan.put_resource(request.resource)
-        return (await plan.estimate(counts_own_settings=True)).report.concluded()
+        return await plan.impact(counts_own_settings=True)
 
 
 async def impact_of_row(
@@ -71,7 +72,7 @@ async def impact_of_row(
     """Estimates what a topic or subscription loses if it gets the settings of `altered`."""
     plan = _Plan(policies, context, Deadline(Deadline.of(context).left_s() / 2))
     plan.put_row(altered)
-    return (await plan.estimate(counts_own_settings=True)).report.concluded()
+    return await plan.impact(counts_own_settings=True)
 
 
 async def impact_of_declaration(
@@ -80,7 +81,7 @@ async def impact_of_declaration(
     """Estimates what an existing queue loses if it gets the request's own policy."""
     plan = _Plan(policies, context, Deadline(Deadline.of(context).left_s() / 2))
     await plan.add(pb.PlannedCall(declare_queue=request))
-    return (await plan.estimate()).report.concluded()
+    return await plan.impact()
 
 
 class _Plan:
@@ -111,6 +112,12 @@ class _Plan:
             if resource.topic and not self._context.has(right):  # Dead letters have led there.
                 resource.queue = resource.topic = resource.subscription = ""
         return estimate
+
+    async def impact(self, *, counts_own_settings: bool = False) -> PolicyImpact:
+        """Refuses what a protection forbids, so that nobody is asked to confirm it."""
+        estimate = await self.estimate(counts_own_settings=counts_own_settings)
+        refuse_protected_losses(estimate, self._context.may_list)
+        return estimate.report.concluded()
 
     async def add(self, call: pb.PlannedCall) -> None:
         catalog = self._catalog

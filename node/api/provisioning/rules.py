@@ -16,6 +16,8 @@ from google.protobuf.message import Message
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.field_masks import refuse_unknown_fields
 from node.store.metadata.partition_router import full_name
+from node.store.metadata.protection import NOT_FOR_TEMPORARY_QUEUES, Protection
+from node.store.metadata.protection_checks import refusal_by
 from node.store.metadata.routing.filter_index import SHARE_SUBSCRIPTION
 from node.store.metadata.topics import queue_settings, subscription_settings, topic_settings
 from node.store.metadata.topics.model import STREAM_PLACEHOLDER, is_short_name, namespace_of
@@ -29,9 +31,12 @@ M = TypeVar("M", bound=Message)
 
 PREVIEWED_CALLS_MAX = 10_000
 CHECKED_CALLS_MAX = 200  # in one request
-# The cluster chooses these, or they can only rise, or a change moves keys. They therefore stay as
-# they are unless they are given.
-KEPT_STORAGE = ("partitions", "replication_factor", "placement", "feature_level", "key_hash")
+# The cluster chooses these, or they can only rise, or a change moves keys or lifts a protection.
+# They therefore stay as they are unless they are given.
+KEPT_STORAGE = (
+    *("partitions", "replication_factor", "placement", "feature_level", "key_hash"),
+    "protected",
+)
 _FIXED_IN_SUBSCRIPTION = ("kind", "ordered_by_key", "message_groups")
 _FIXED_IN_QUEUE = ("auto_delete", "priority_max", "high_priority_from")
 
@@ -54,6 +59,8 @@ def check_resource(resource: Resource) -> None:
     if resource.HasField("former_queue"):
         escape(resource.former_queue.name)  # raises for an invalid name
     delivery = resource.delivery
+    if resource.storage.protected and delivery.declared.auto_delete:
+        raise bad_config("protected", NOT_FOR_TEMPORARY_QUEUES)
     if not resource.queue:
         subscription_settings.refuse_declared_fields(delivery, pb.SubscriptionConfig())
     else:
@@ -89,12 +96,21 @@ def _check_queue(resource: Resource) -> None:
 
 def check_change(current: Resource, wanted: Resource) -> None:
     """Raises RequestRefused ALREADY_EXISTS if the change cannot be made in place."""
+    if is_lifting(current, wanted):
+        raise refusal_by(Protection(current.topic), "a definition says `protected: false`")
     fixed = next(_fixed_differences(current, wanted), None)
     if fixed is not None:
         raise RequestRefused("ALREADY_EXISTS", f"it exists with {fixed}, which cannot be changed")
     if current.storage.partitions > 1:
         effective = subscription_settings.effective_config(wanted.delivery)
         queue_settings.check_partitionable(effective, "partitions")
+
+
+def is_lifting(current: Resource, wanted: Resource) -> bool:
+    return (
+        wanted.storage.HasField("protected")
+        and current.storage.protected > wanted.storage.protected
+    )
 
 
 def _fixed_differences(current: Resource, wanted: Resource) -> Iterator[str]:

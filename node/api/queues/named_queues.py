@@ -30,6 +30,7 @@ from node.messaging.queues.service import NamedQueues
 from node.messaging.queues.spec import spec_of
 from node.messaging.queues.transient.owner import QueueLocked, QueueOwner
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.protection_checks import require_unprotected
 from node.store.metadata.survey import is_surveyed
 from node.store.metadata.topics.model import namespace_of
 from node.store.metadata.topics.names import escape
@@ -259,6 +260,10 @@ class NamedQueueApi:
         members = self._members.of(queue) if queue is not None and owner is None else []
         for member in members:
             require_on_queue(action, context, member)
+            catalog = self._admission.catalog
+            if topic := catalog.topic_by_name(member.resource):
+                row = catalog.subscription_by_name(topic.number, member.subscription)
+                require_unprotected(catalog, row)
         count = None if queue is None else await queue.purge(context, request.consent)
         if count is None:
             raise _no_queue(request, context)

@@ -55,6 +55,8 @@ from node.partition.redis_streams.ids import RefPolicy as RefPolicy
 from node.partition.redis_streams.ids import pack_id as pack_id
 from node.partition.redis_streams.ids import unpack_id as unpack_id
 from node.store.metadata.partition_router import PartitionRouter, require_topic
+from node.store.metadata.protection import records_protection
+from node.store.metadata.protection_checks import require_unprotected_records
 from node.store.metadata.topics.model import SubscriptionKind, Topic
 from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica import codec
@@ -100,6 +102,7 @@ class EntryWriter:
         self._quotas = admission.quotas
         self._context = context
         self._may_trim = may_trim
+        self._is_protected = records_protection(admission.catalog, topic) is not None
         self._may_choose_ids = may_trim or key_of_stream(topic) is not None
         self.record_bytes_max = min(self.limits.record_bytes_max, self.limits.batch_bytes_max)
         self._catalog_version = admission.catalog.version
@@ -115,6 +118,8 @@ class EntryWriter:
     def offer(self, entry: NewEntry, report: Reporter[T]) -> asyncio.Future[T] | None:
         """Queues an entry, or returns None if it needs `StreamEntriesApi.open_writer`."""
         if not self._accepts(len(entry.record)):
+            return None
+        if self._is_protected and entry.trim is not None:
             return None
         if self._context.authorizer is not None:
             needs_trim_right = entry.trim is not None and not self._may_trim
@@ -237,6 +242,8 @@ class StreamEntriesApi:
                 may_trim = True
             if may_trim:
                 await authorize_removal(self._admission, ticket, topic, found)
+            if any(entry.trim is not None for entry in drafts):
+                require_unprotected_records(self._router.catalog, found)
             self._usage.check(found.name)
             writer = EntryWriter(
                 self._service, self._admission, found, group_id, context, may_trim=may_trim
@@ -301,6 +308,8 @@ class StreamEntriesApi:
         with AS_REFUSALS, await self._admission.admit("DeleteRecords", context) as ticket:
             await authorize_removal(self._admission, ticket, topic)
             found, group_id = await self._find(ticket, topic, partition, (_QUALIFY,))
+            if not change.HasField("set_id"):
+                require_unprotected_records(self._router.catalog, found)
             result = await remove(self._admission, ticket, found, partial(send, found, group_id))
             if change.HasField("trim"):
                 report_trim(self._admission, context, found, result.removed)

@@ -45,6 +45,8 @@ from node.partition.redis_groups.ids import add_ids, columns_of, id_message, id_
 from node.partition.redis_streams.ids import ID_MAX
 from node.store.metadata.events.resources import Target
 from node.store.metadata.partition_router import full_name
+from node.store.metadata.protection import subscription_protection
+from node.store.metadata.protection_checks import refusal_by, require_unprotected_records
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.store.metadata.topics.subscription_settings import LEASED_RECORDS_MAX
 from node.v1 import pending_pb2 as own
@@ -229,7 +231,7 @@ class StreamGroupApi:
                 context,
                 audited=admin.SeekRequest(topic=context.qualify(ref.topic), subscription=ref.name),
                 needs=lambda: [Permission(Action.ADMIN, context.qualify(ref.topic), ref.name)],
-                run=partial(self._in_group, ref, context, run),
+                run=partial(self._in_group, ref, context, partial(self._seek, step, context, run)),
             )
         operation = "Ack" if step.kind in _SETTLING else "Pull"
         with AS_REFUSALS, await self._admission.admit(operation, context) as ticket:
@@ -247,6 +249,24 @@ class StreamGroupApi:
                 self._count_sent(outcome, context)
             return outcome
 
+    async def _seek(
+        self,
+        step: own.GroupStep,
+        context: RequestContext,
+        run: Callable[[Group], Awaitable[StepReply]],
+        group: Group,
+    ) -> StepReply:
+        """A protected group may only move back. A step without an id moves to the end."""
+        catalog = self._access.catalog
+        row = catalog.subscription_by_id(group.subscription_id)
+        if row and (protection := subscription_protection(catalog, row)):
+            request = own.GroupInfoRequest(subscription_ids=[group.subscription_id])
+            answer = await self._service.info(group.group_id, request, Deadline.of(context))
+            for info in answer.groups:
+                if not step.HasField("id") or id_of(step.id) > id_of(info.last_id):
+                    raise refusal_by(protection, "this id would skip entries")
+        return await run(group)
+
     async def _remove(
         self,
         ticket: Ticket,
@@ -257,6 +277,7 @@ class StreamGroupApi:
         topic = self._access.catalog.topic_by_name(full_name(ticket.context.qualify(ref.topic)))
         if topic is None or group.group_id not in topic.group_ids:
             raise RequestRefused("TOPIC_NOT_FOUND", f"{ref.topic} was deleted")
+        require_unprotected_records(self._access.catalog, topic)
         reply = await remove(self._admission, ticket, topic, partial(run, group))
         report_deletions(self._admission, ticket.context, topic, reply.result.outcomes)
         return reply

@@ -24,6 +24,7 @@ from node.messaging.routing.barrier import TopologyBarrier
 from node.store.metadata.listing import Scan, key_prefixes, scan_topics
 from node.store.metadata.listing_pages import before_bookmark, bookmark, bookmarked_number
 from node.store.metadata.partition_router import require_topic
+from node.store.metadata.protection_checks import require_unprotected_records
 from node.store.metadata.shared.model import SharedRows
 from node.store.metadata.survey import is_surveyed
 from node.store.metadata.topics.model import Topic, namespace_of
@@ -124,6 +125,10 @@ class StreamKeysApi:
 
     async def create(self, name: str, key: bytes, context: RequestContext) -> None:
         await self._create(own.DefineStreamRequest(name=name, redis_key=key), context)
+
+    def require_unprotected(self, topic: Topic) -> None:
+        """Raises RequestRefused if a topic, which the caller may see, is protected."""
+        require_unprotected_records(self._catalog, topic)
 
     async def delete(self, topic: Topic, context: RequestContext) -> bool:
         """Returns False if another client has deleted it already."""

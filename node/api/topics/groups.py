@@ -247,7 +247,10 @@ class GroupApi(GroupCalls):
             principal = context.principal.name
             run = partial(commits.commit, term, group, claim, allowed, principal, enlist)
             had_members = group.machine.protocol_type and not group.machine.members
-            if had_members and claim.generation < 0 and enlist is None:
+            is_outsider = claim.generation < 0 and enlist is None
+            if is_outsider and (had_members or _is_admin_client(context)):
+                run = partial(run, is_seek=True)
+            if is_outsider and had_members:
                 return failures | await self._commit_from_outside(group.key, allowed, context, run)
             return failures | await run()
 
@@ -264,7 +267,7 @@ class GroupApi(GroupCalls):
         same commit. Only the client id tells them apart, as in Java's `adminclient-1`.
         """
         changes = self._admission.changes
-        if "admin" in context.client.name.lower():
+        if _is_admin_client(context):
             named = AuditedObject(name=key, topics=sorted({topic for topic, _ in offsets}))
             reset = partial(run, is_reset=True)
             return await changes.observe("ResetOffsets", named, context, reset)
@@ -343,3 +346,7 @@ class GroupApi(GroupCalls):
             allowed = [one for one in partitions if one not in failures]
             delete = partial(self._coordinator.removal.delete_offsets, term, group, allowed)
             return failures | await self._audited("OffsetDelete", group, context, delete)
+
+
+def _is_admin_client(context: RequestContext) -> bool:
+    return "admin" in context.client.name.lower()

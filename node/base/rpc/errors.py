@@ -41,6 +41,7 @@ DETAILS_BYTES_MAX = 3_072
 STATUS_TEXT_BYTES_MAX = 2_000
 VIOLATIONS_MAX = 20
 THROTTLE_RETRY_MS = 50
+PROTECTED = "protected"  # the violated field of a request that a protection refuses
 
 
 # Code and policy of each reason. UNSPECIFIED is never sent.
@@ -105,6 +106,11 @@ class RequestRefused(Exception):
         return reason_of(self.error)
 
     @property
+    def is_protection(self) -> bool:
+        """Whether the request would have deleted messages of a protected queue or topic."""
+        return any(violation.field == PROTECTED for violation in self.error.field_violations)
+
+    @property
     def is_temporary(self) -> bool:
         """Whether a repeat of an idempotent request may succeed."""
         return self.error.retriable or not self.error.outcome_known
@@ -140,6 +146,12 @@ def ignoring(*reasons: str) -> Iterator[None]:
 def bad_request(field: str, description: str) -> RequestRefused:
     text = f"{field}: {description}"
     return RequestRefused("BAD_REQUEST", text, violations=[(field, description)])
+
+
+def protection_refusal(text: str) -> RequestRefused:
+    return RequestRefused(
+        "OPERATION_CONFLICT", text, violations=[(PROTECTED, "must be lifted first")]
+    )
 
 
 def throttled(message: str, wait_s: float, limit: tuple[str, int] | None = None) -> RequestRefused:

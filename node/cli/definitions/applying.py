@@ -31,7 +31,7 @@ from node.messaging.routing.hashing import check_weight
 from node.protocols.definitions.acl_order import replace_acls
 from node.protocols.definitions.ordering import schedule_changes
 from node.protocols.definitions.planner import Conflict, Item, Planner
-from node.protocols.definitions.topology import BindingKind, ExchangeKind, ends_of
+from node.protocols.definitions.topology import BindingKind, ExchangeKind, ends_of, lifting_conflict
 from node.protocols.definitions.virtual_hosts import VirtualHostKind, lowers_queue_limit
 from node.store.metadata.routing.model import PREDECLARED
 from quorumq import Client
@@ -193,6 +193,9 @@ class FileRun:
             problem = "Nothing is pruned while a mirror may copy definitions to these namespaces."
             conflict = Conflict(problem, "Prune at its source, or after the promotion.")
             self.planner.refusals.append((min(self._pruned), conflict))
+        for item, policy in state.sections[s.POLICIES].items():
+            if item in self._pruned and policy.settings.protected:
+                self.planner.refusals.append((item, lifting_conflict()))
         # Every definition under each of its names. The file's replace the cluster's.
         definitions = {
             name: value

@@ -72,7 +72,7 @@ class ResourceKind(Kind[Resource]):
             if current.queue and not current.HasField("storage"):  # It does not own its topic.
                 refuse_own_storage(wanted)
                 wanted.ClearField("storage")
-            if not _differs(current, wanted):
+            if not (_differs(current, wanted) or rules.is_lifting(current, wanted)):
                 return None
             _refuse_fewer_partitions(current, wanted)
         request = PutResourceRequest(resource=wanted, id=current.id if current else "")

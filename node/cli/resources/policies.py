@@ -109,6 +109,12 @@ def command() -> None:
     shell_complete=complete_exchange,
     help="Exchange for messages that match no binding of an exchange.",
 )
+@click.option(
+    "--protected",
+    is_flag=True,
+    default=None,
+    help="Refuse deletions and purges, whatever the priorities of other matching policies.",
+)
 @_safeguards
 def set_policy(dead_letter_queue: str | None, dry_run: bool, yes: bool, **given: Any) -> None:
     """Create a policy, or replace it as a whole. Asks first if that would delete data."""

@@ -34,7 +34,12 @@ from node.cli.framework.session import change, current_output, options, run, yes
 from node.cli.nodes.disk_space import discard_waiting_dead_letters, warn_of_held_space
 from node.cli.resources.effective_settings import EffectiveSettings, describe_with_settings
 from node.cli.resources.list_figures import SIZE_COLUMN, ListFigures, sort_option
-from node.cli.resources.topics import READ_ONLY_COLUMNS, placement_option, warn_if_placed_otherwise
+from node.cli.resources.topics import (
+    RESTRICTION_COLUMNS,
+    placement_option,
+    set_protection,
+    warn_if_placed_otherwise,
+)
 from node.store.metadata.topics.name_search import qualified_name
 from node.v1.provisioning_pb2 import PlannedCall
 from quorumq import Client, methods
@@ -268,7 +273,7 @@ def list_queues(contains: str, limit: int, order: ListOrder | None, **scope: Any
             row["settings"] = _listed_settings(row) or None
             row["waiting_dead_letters"] = row.get("account", {}).get("waiting_dead_letters")
     columns: list[tuple[str, str]] = list(_COLUMNS)
-    for heading, key in _DEAD_LETTER_COLUMNS + _POLICY_COLUMNS + READ_ONLY_COLUMNS:
+    for heading, key in _DEAD_LETTER_COLUMNS + _POLICY_COLUMNS + RESTRICTION_COLUMNS:
         if any(row.get(key) for row in rows):
             columns.append((heading, key))
     if any(queue.withheld_messages for queue in found):
@@ -304,6 +309,35 @@ def describe(name: str, namespace: str) -> None:
     show_accounts(current_output(), {name: queue.account})
     show_consumers_of(namespace=namespace, queue=name)
     show_events_of(namespace=namespace, queue=name)
+
+
+@command.command("protect")
+@click.argument("name", shell_complete=complete_queue)
+@namespace_option
+def protect(name: str, namespace: str) -> None:
+    """Refuse deletions, purges, forward seeks and settings that would delete messages.
+
+    This protects the topic that stores the queue, with any other subscriptions that it has.
+    """
+    set_protection(_topic_of(name, namespace), is_protected=True)
+
+
+@command.command("unprotect")
+@click.argument("name", shell_complete=complete_queue)
+@namespace_option
+def unprotect(name: str, namespace: str) -> None:
+    """Lift the protection of a queue's topic. The audit log and the event log record this."""
+    set_protection(_topic_of(name, namespace), is_protected=False)
+
+
+def _topic_of(name: str, namespace: str) -> str:
+    namespace, name = resolve_queue(name, namespace, is_removal=True)
+    queue = run(lambda client: client.routing.get_queue(name, namespace=namespace))
+    if queue.HasField("exclusive_node_id"):
+        raise click.UsageError(
+            "an exclusive queue ends with its connection, and is never protected"
+        )
+    return queue.topic
 
 
 @command.command("purge")

@@ -53,7 +53,7 @@ _LIST_COLUMNS = (
     SIZE_COLUMN,
     BACKLOG_COLUMN,
 )
-READ_ONLY_COLUMNS = (("read-only", "read_only_reason"),)
+RESTRICTION_COLUMNS = (("read-only", "read_only_reason"), ("protected by", "protected_by"))
 # After a change, a table has these and the settings that were given. `describe` has all.
 _MAIN_FIELDS = (
     *("name", "partitions", "replication_factor", "pending_replication_factor", "placement"),
@@ -191,8 +191,9 @@ def list_topics(
 
     topics = [_topic_dict(topic) | figures.of(topic.name) for topic in limited(run(work), limit)]
     columns: list[tuple[str, str]] = list(_LIST_COLUMNS)
-    if any("read_only_reason" in topic for topic in topics):
-        columns += READ_ONLY_COLUMNS
+    for heading, key in RESTRICTION_COLUMNS:
+        if any(key in topic for topic in topics):
+            columns.append((heading, key))
     figures.show(topics, columns, order)
 
 
@@ -330,6 +331,39 @@ def activate(name: str) -> None:
     current_output().summary(_topic_dict(topic), _MAIN_FIELDS)
 
 
+@command.command("protect")
+@click.argument("name", shell_complete=complete_topic)
+def protect(name: str) -> None:
+    """Refuse deletions, purges, forward seeks and settings that would delete records.
+
+    This covers the topic's subscriptions and groups, in every protocol.
+    """
+    set_protection(name, is_protected=True)
+
+
+@command.command("unprotect")
+@click.argument("name", shell_complete=complete_topic)
+def unprotect(name: str) -> None:
+    """Lift a topic's own protection. The audit log and the event log record this."""
+    set_protection(name, is_protected=False)
+
+
+def set_protection(topic: str, *, is_protected: bool) -> None:
+    """Changes a topic's own setting. Fails if a policy keeps the protection from being lifted."""
+    request = pb.AlterTopicRequest(name=topic, config=pb.TopicConfig(protected=is_protected))
+
+    async def work(client: Client) -> pb.TopicInfo:
+        await client.admin._call(methods.ALTER_TOPIC, request)
+        return (await client.admin.describe_topic(topic)).topic
+
+    info = change(work)
+    if info.protected_by and not is_protected:
+        advice = "Change or delete that with `quorumq policy`"
+        text = f"{info.name} is still protected by {info.protected_by}. {advice}"
+        raise failures.CommandFailed("OPERATION_CONFLICT", text)
+    current_output().one({"topic": info.name, "protected": is_protected})
+
+
 @command.command("delete")
 @click.argument("name", shell_complete=complete_topic)
 @yes_option
@@ -404,6 +438,7 @@ def _topic_dict(topic: pb.TopicInfo) -> dict[str, Any]:
         "name": topic.name,
         "topic_id": topic.topic_id,
         **({"read_only_reason": topic.read_only_reason} if topic.read_only_reason else {}),
+        **({"protected_by": topic.protected_by} if topic.protected_by else {}),
         **({"is_inert": True} if topic.is_inert else {}),
         **({"former_names": list(topic.former_names)} if topic.former_names else {}),
         **({"denied_sources": list(topic.denied_sources)} if topic.denied_sources else {}),

@@ -30,6 +30,7 @@ from node.delivery.kafka_groups.terms import STEP_S, CoordinatorTerm
 from node.partition.commands import POSITION_METADATA_BYTES_MAX, TransactionRef
 from node.partition.commands.positions import NO_LEADER_EPOCH
 from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.protection_checks import refusal_by
 from node.store.metadata.read_only import read_only_refusal
 from node.store.metadata.topics.model import SubscriptionKind
 from node.store.replica.codec import encode_transaction
@@ -59,13 +60,17 @@ class GroupCommits:
         enlist: Enlist | None = None,
         *,
         is_reset: bool = False,
+        is_seek: bool = False,
     ) -> Failures:
         """Commits offsets for the member that `claim` names, and returns the partitions that
         failed.
 
         With `enlist`, the offsets are staged: they take effect when the transaction commits.
+        `is_seek` says that the caller has not consumed up to them, which a protection refuses.
         """
         failures = self.unwritable_partitions(offsets)
+        if is_seek:
+            failures = await self._protected_skips(term, group, offsets) | failures
         if len(failures) == len(offsets):
             return failures
         try:
@@ -86,6 +91,21 @@ class GroupCommits:
                 topic for (topic, _), committed in valid.items() if committed.offset >= 0
             )
             return failures | await self.write(term, group, valid, is_reset=is_reset)
+
+    async def _protected_skips(
+        self, term: CoordinatorTerm, group: HostedGroup, offsets: Offsets
+    ) -> Failures:
+        """Refuses all offsets in protected topics if any of them would move forward."""
+        protections = self._offsets.protections(group.key, {topic for topic, _ in offsets})
+        names = [name for name in offsets if name[0] in protections]
+        if not names:
+            return {}
+        stored, _ = await self.fetch(term, group, names)
+        positions = {name: max(0, stored.get(name, CommittedOffset()).offset) for name in names}
+        if all(offsets[name].offset <= positions[name] for name in names):
+            return {}
+        consequence = "these offsets would skip records"
+        return {name: refusal_by(protections[name[0]], consequence) for name in names}
 
     async def write(
         self, term: CoordinatorTerm, group: HostedGroup, offsets: Offsets, *, is_reset: bool = False

@@ -8,7 +8,7 @@ native consumer reads it, and is staged while an open transaction may replace it
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 
 from cluster.controller.commands import Done
@@ -30,6 +30,7 @@ from node.partition.commands.positions import NO_LEADER_EPOCH
 from node.partition.machine import PartitionMachine
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter, propose
+from node.store.metadata.protection import Protection, subscription_protection
 from node.store.metadata.read_only import stored_id
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics import subscription_settings
@@ -80,6 +81,15 @@ class GroupOffsets:
             self.find(group_key, topic_name, kind_of(group_type))
             or self._catalog.hidden_topic(topic_name)
         )
+
+    def protections(self, group_key: str, topic_names: Iterable[str]) -> dict[str, Protection]:
+        """Returns the protection of those of a group's subscriptions that have one, by topic."""
+        found = {}
+        for topic in filter(None, map(self._catalog.topic_by_name, sorted(topic_names))):
+            row = self._catalog.subscription_by_name(topic.number, group_key)
+            if row and (protection := subscription_protection(self._catalog, row)):
+                found[topic.name] = protection
+        return found
 
     async def ensure(
         self, group_key: str, topic_name: str, deadline: Deadline

@@ -31,6 +31,7 @@ from node.delivery.kafka_groups.offsets import (
     kind_of,
 )
 from node.delivery.kafka_groups.terms import STEP_S, CoordinatorTerm
+from node.store.metadata.protection_checks import refusal_by
 from node.store.metadata.topics.model import Subscription, Topic
 
 _PROBE_TIMEOUT_S = 1.0
@@ -66,7 +67,10 @@ class GroupRemoval:
     async def _delete_subscriptions(
         self, term: CoordinatorTerm, group: HostedGroup, topics: set[str], deadline: Deadline
     ) -> list[str]:
-        """Returns the topics whose subscription was deleted. Deletes none if any is in use."""
+        """Returns the topics whose subscription was deleted. Deletes none if any is in use or
+        protected."""
+        for protection in (self._offsets.protections(group.key, topics)).values():
+            raise refusal_by(protection)
         subscribed = self._subscriptions(group, topics)
         offsets = await ask_each(
             subscribed, lambda pair: self._offsets.read_all(*pair, Deadline(_PROBE_TIMEOUT_S))
@@ -91,6 +95,7 @@ class GroupRemoval:
             raise GroupRefused(GroupError.GROUP_ID_NOT_FOUND)
         if group.machine.members and group.machine.protocol_type != CONSUMER_PROTOCOL_TYPE:
             raise GroupRefused(GroupError.NON_EMPTY_GROUP)
+        protections = self._offsets.protections(group.key, {topic for topic, _ in names})
         failures = self._commits.unwritable_partitions(names)
         active = group.machine.active_topics()
         cleared = {}
@@ -98,6 +103,8 @@ class GroupRemoval:
             topic_name, _ = name
             if topic_name in active:
                 failures.setdefault(name, GroupRefused(GroupError.GROUP_SUBSCRIBED_TO_TOPIC))
+            elif topic_name in protections:
+                failures.setdefault(name, refusal_by(protections[topic_name]))
             elif name not in failures and self._offsets.find(group.key, topic_name):
                 cleared[name] = CommittedOffset()  # Committing "no offset" deletes the stored one.
         write_failures = await self._commits.write(term, group, cleared)

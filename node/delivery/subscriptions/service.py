@@ -28,6 +28,8 @@ from node.log.read.offsets import Offsets, check_start
 from node.store.metadata.catalog_access import CatalogAccess, check_subscription_name
 from node.store.metadata.objects.group_records import belongs_to_group, refuse_active_group
 from node.store.metadata.partition_router import PartitionRouter, full_name
+from node.store.metadata.protection import subscription_protection
+from node.store.metadata.protection_checks import refusal_by, require_unprotected
 from node.store.metadata.public_rows import subscription_info
 from node.store.metadata.read_only import id_in
 from node.store.metadata.topics import commands as t
@@ -209,6 +211,7 @@ class AdminSubscriptions:
         (node/log/maintenance.py). Nobody can read it meanwhile, because ids are never reused."""
         deadline = Deadline.of(call)
         topic, row = await subscription_of(self.access, request, deadline)
+        require_unprotected(self.access.catalog, row)
         await self.delete_row(row.subscription_id, deadline)
         forget = pb.DeleteSubscriptionRequest(name=row.subscription_id)
         within = Deadline(min(FORGET_S, deadline.left_s()))
@@ -277,7 +280,11 @@ class AdminSubscriptions:
         by = TIME_BY_CREATED if is_kafka else TIME_BY_APPENDED
         results = await self.offsets.resolve(topic, queries, deadline, by)
         last = max(query.partition for query in queries)
-        return await self.router.with_partition(topic, last, deadline), row, results
+        topic = await self.router.with_partition(topic, last, deadline)
+        protection = subscription_protection(self.access.catalog, row)
+        if protection and (await self._skipped(topic, row, results, deadline)).may_delete_data:
+            raise refusal_by(protection, "this seek would skip messages")
+        return topic, row, results
 
     async def _require_seek_consent(
         self,
@@ -331,6 +338,7 @@ class AdminSubscriptions:
         """Moves the subscription past all records that are stored now. It fails as `seek` does."""
         deadline = Deadline.of(call)
         topic, row = await subscription_of(self.access, request, deadline)
+        require_unprotected(self.access.catalog, row)
         # A caller that keeps the sessions, as SQS does, means to purge a queue that is in use.
         await refuse_active_group(self.access, topic, row, or_share_group=not request.keep_sessions)
         chosen = list(dict.fromkeys(request.partitions)) or range(topic.partitions)

@@ -41,6 +41,7 @@ from node.partition.redis_streams.expiry import EXPIRED, NEVER
 from node.store.metadata.catalog_access import FRESH_S, CatalogAccess
 from node.store.metadata.events.resources import Target
 from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter, propose
+from node.store.metadata.protection import records_protection
 from node.store.metadata.read_only import read_only_refusal
 from node.store.metadata.topics.commands import DeleteTopic
 from node.store.metadata.topics.model import Topic
@@ -76,7 +77,7 @@ class StreamExpiry:
         self._calls = self._cluster.calls
         self._timers: dict[int, asyncio.TimerHandle] = {}  # by group
         self._removing: set[int] = set()  # the groups for which `_remove` runs; they have no timer
-        self._spared: set[int] = set()  # the due groups whose dead letters wait
+        self._spared: set[int] = set()  # the due groups that are protected or have dead letters
         self._deletions = asyncio.Semaphore(_DELETIONS_AT_ONCE)
         self._calls.serve(_AWAIT_REMOVALS, self._await_removals_here)
         # Every operation on entries or consumer groups checks the deadline first.
@@ -217,7 +218,7 @@ class StreamExpiry:
                 await self._access.submit(lambda: deletion, Done, Deadline(HOLD_S))
         elif expiry.undecided:
             await await_transactions(store, lambda: bool(expiry.undecided))
-        elif await self._may_delete(target):
+        elif await self._may_delete(target) and not records_protection(self._router.catalog, topic):
             self._spared.discard(local.group_id)
             await propose_change(local, pb.EntryChange(expire_ms=deadline_ms))
         elif _is_due(local) and not _has_expired(local):

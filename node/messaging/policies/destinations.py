@@ -29,7 +29,7 @@ from quorumq.v1.queues_pb2 import QueueConfig
 
 _HARMLESS_FOR_TOPICS = {
     *("partitions", "replication_factor", "placement", "feature_level", *TIERING_FIELDS),
-    *("producer_expiry_ms", "ack_timeout_ms", "key_hash"),
+    *("producer_expiry_ms", "ack_timeout_ms", "key_hash", "protected"),
     # Dead letters are exempt from these.
     *("record_bytes_max", "batch_bytes_max"),
     *("dedup_window_count", "dedup_overflow", "dedup_window_ms"),

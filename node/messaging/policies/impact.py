@@ -27,7 +27,7 @@ from node.messaging.policies import losses
 from node.messaging.policies.exclusive_queues import add_exclusive_queue
 from node.messaging.policies.impact_estimate import Estimate
 from node.messaging.policies.letters import Forecast, PlannedRouting
-from node.messaging.policies.stricter import has_own_settings
+from node.messaging.policies.stricter import has_own_settings, looking_ahead
 from node.messaging.policies.sweeper import REMOVING_FIELDS
 from node.messaging.policies.topic_losses import topic_losses
 from node.messaging.policies.topic_scans import dedicated_topics, shared_topics
@@ -270,6 +270,8 @@ class ImpactEstimator:
         """Asks one leader. Its dead letters count as deleted unless they are known to be kept."""
         key, group_id = partition
         topic, row, request = estimate.questions.by_id[key]
+        if estimate.protection_of(key) and not estimate.old.is_passive(topic.number):
+            request = looking_ahead(request)
         answer = await self._router.ask(group_id, self._losses, request, deadline)
         if has_own_settings(request) and not answer.knows_own_settings:
             answer.is_incomplete = True

@@ -33,6 +33,7 @@ from node.messaging.policies.route_changes import Route, RouteChanges
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.planned import PlannedCatalog
 from node.store.metadata.policies.topics import alternates_of
+from node.store.metadata.protection import Protection, records_protection, subscription_protection
 from node.store.metadata.topics.model import Subscription, Topic, namespace_of
 
 
@@ -87,6 +88,18 @@ class Estimate:
                 new_queue = self.change.new_queue(new_row)
                 self._compare_queue(old_topic, old_queue, new_queue)
 
+    def protection_of(self, key: str) -> Protection | None:
+        """Returns what protects the resource with this key in the report, before the change.
+
+        A copy that becomes active only gets the limits that its original has had.
+        """
+        if self._activates_copies:
+            return None
+        if (row := self.old.subscription_by_id(key)) is not None:
+            return subscription_protection(self.old, row)
+        topic = self.old.topic_by_id(key)
+        return None if topic is None else records_protection(self.old, topic)
+
     def _compare_topic(self, old: TopicVersion, new: TopicVersion) -> None:
         self.findings.warn_of_skipping_policies(new.subject)
         if old.policies == new.policies and old.row == new.row:
@@ -115,6 +128,8 @@ class Estimate:
         request = request_for_queue(
             old, new, now_ms=self.change.now_ms, counts_own_settings=self._counts_own_settings
         )
+        if subscription_protection(self.new, new.row):
+            request.limits.ClearField("idle_expiry_ms")
         request.drops_dead_letters = may_lose_letters
         if stricter.has_less_room(old.values(), new.values()):
             self.letters_in_transit.add_shrinking(topic)

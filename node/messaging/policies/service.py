@@ -22,6 +22,7 @@ from node.base.rpc.errors import RequestRefused
 from node.log.placement.tiering import TieringChecks
 from node.messaging.policies.advice import policy_warnings
 from node.messaging.policies.impact import ImpactEstimator
+from node.messaging.policies.protected_losses import ProtectedLosses
 from node.messaging.policies.successors import ttl_successors
 from node.store.metadata.objects.access import CatalogObjects
 from node.store.metadata.objects.commands import PutObject
@@ -58,6 +59,7 @@ class PolicyService:
 
     def __post_init__(self) -> None:
         self._catalog = self.router.catalog
+        self._protected = ProtectedLosses(self._catalog, self.estimator, self.wall_ms, self.spread)
 
     async def current(self, deadline: Deadline) -> PolicySet:
         await self.objects.refresh(deadline)
@@ -66,6 +68,8 @@ class PolicyService:
     async def set(self, request: pb.SetPolicyRequest, deadline: Deadline) -> pb.SetPolicyResponse:
         policy = request.policy
         self.prepare(policy)
+        if policy.settings.protected:
+            await self.router.ensure_cluster_version(features.PROTECTION)
         await self.objects.refresh(deadline)
         self._check_expectation(request)
         former = self._stored(policy)
@@ -123,6 +127,8 @@ class PolicyService:
         """Checks the policy of a request, and fills in its defaults."""
         policy.target = policy.target or pb.POLICY_TARGET_ALL
         clear_scope(policy)
+        if policy.settings.HasField("protected") and not policy.settings.protected:
+            policy.settings.ClearField("protected")
         check_policy(policy)
         if policy.HasField("settings"):
             clear_unused_controls(policy.settings)
@@ -164,11 +170,13 @@ class PolicyService:
         deadline: Deadline,
     ) -> tuple[list[pb.Policy], pb.PolicyImpact | None]:
         """Returns the successors and the impact of a request, and refuses a loss of data. With
-        `validate_only` it refuses nothing. Otherwise `allow_data_loss` skips the estimate."""
+        `validate_only` it refuses only that of protected data. Otherwise `allow_data_loss` skips
+        the estimate."""
         planned = PlannedCatalog(self._catalog)
         now_ms = self.wall_ms()
         deletes = isinstance(request, pb.DeletePolicyRequest)
         successors = await self.plan(planned, policy, now_ms, deadline, deletes=deletes)
+        await self._protected.check_policies(planned, policy.namespace, deadline.half())
         if request.allow_data_loss and not request.validate_only:
             return successors, None
         half = Deadline(deadline.left_s() / 2)  # The rest is for the change itself.

@@ -6,6 +6,7 @@ Only a stricter setting can remove stored messages. If `length_max` falls from 1
 
 from __future__ import annotations
 
+from copy import deepcopy
 from math import inf
 from typing import Any
 
@@ -23,6 +24,7 @@ from node.v1.policies_pb2 import PartitionImpactRequest
 from quorumq.v1 import policies_pb2 as pb
 
 Values = dict[str, Any]  # settings by their names in PolicySettings
+_LOOK_AHEAD_MS = 3_600_000
 
 
 def plain_values(settings: Settings) -> Values:
@@ -121,6 +123,23 @@ def set_filters(request: PartitionImpactRequest, old: QueueSettings, new: QueueS
         text = getattr(new, name)
         if text and text != getattr(old, name):
             setattr(request.filters, name, text)
+
+
+def looking_ahead(request: PartitionImpactRequest) -> PartitionImpactRequest:
+    """Returns a request that also counts what its time limits delete within the next hour.
+
+    A TTL of a minute would otherwise be harmless to a backlog that is 50 seconds old.
+    """
+    ahead = deepcopy(request)
+    limits = ahead.limits
+    if limits.retention_ms:
+        limits.retention_ms = max(1, limits.retention_ms - _LOOK_AHEAD_MS)  # 0 means no limit.
+    if limits.HasField(TTL) and not ahead.keeps_expired:
+        limits.message_ttl_ms = max(0, limits.message_ttl_ms - _LOOK_AHEAD_MS)
+        for period in ahead.earlier_ttls:
+            if period.HasField("message_ttl_ms"):
+                period.message_ttl_ms = max(0, period.message_ttl_ms - _LOOK_AHEAD_MS)
+    return ahead
 
 
 def has_own_settings(request: PartitionImpactRequest) -> bool:

@@ -15,7 +15,7 @@ from itertools import chain, groupby
 from typing import Any
 
 from node.api.exchanges import sns_bindings
-from node.api.policy_rules import BINDINGS_PER_COMMAND_MAX, STORAGE_FIELDS
+from node.api.policy_rules import BINDINGS_PER_COMMAND_MAX, STORAGE_FIELDS, lifts_protection
 from node.base.rpc.errors import RequestRefused
 from node.base.work.steps import slices
 from node.protocols.amqp.arguments import exchange_declaration
@@ -48,6 +48,12 @@ from quorumq.v1.routing_pb2 import (
 _CHANGEABLE = ("default_alternate_exchange", "arguments_json")  # of an exchange
 
 
+def lifting_conflict() -> Conflict:
+    """A file that lifted a protection could delete the messages in the same run."""
+    advice = "Change or delete the policy with `quorumq policy` first."
+    return Conflict("Definitions cannot lift the protection that this policy gives.", advice)
+
+
 @dataclass(eq=False)
 class PolicyKind(Kind[Policy]):
     policies: Policies
@@ -69,6 +75,8 @@ class PolicyKind(Kind[Policy]):
             current.ClearField("earlier_ttls")  # The broker maintains this field itself.
         if current == wanted:
             return None
+        if current is not None and lifts_protection(current, wanted):
+            raise lifting_conflict()
         change = replace(self._storing(current, wanted), check=check)
         given = wanted.settings.ListFields()
         storage = {field.name: value for field, value in given if field.name in STORAGE_FIELDS}

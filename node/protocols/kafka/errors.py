@@ -144,6 +144,8 @@ _FIELD_CODES = {
 
 def code_of(refused: RequestRefused) -> KafkaCode:
     """Returns the code for a refusal that concerns a topic or a partition."""
+    if refused.is_protection:
+        return KafkaCode.POLICY_VIOLATION
     if refused.reason == "BAD_CONFIG":
         for violation in refused.error.field_violations:
             if violation.field in _FIELD_CODES:

@@ -42,6 +42,8 @@ def group_code(call: KafkaCall, why: Failure | KafkaRefused | None) -> KafkaCode
         code = why.code
     elif isinstance(why, GroupRefused):
         code = KafkaCode[why.error.name]
+    elif why.is_protection:
+        code = KafkaCode.POLICY_VIOLATION
     else:
         code = _FINAL.get(why.reason, KafkaCode.COORDINATOR_NOT_AVAILABLE)
     if code in _LOGGED_CODES and not call.first_error:

@@ -69,6 +69,7 @@ _NAMES = {
     "dead-letter-routing-key": "dead_letter_routing_key",
     "alternate-exchange": "alternate_exchange",
 }
+_PROTECTED = "protected"  # RabbitMQ lacks it. Its field has the same name.
 _RETRY_TYPE = "delayed-retry-type"
 # The fields of these keys have the same names, with underscores. RabbitMQ lacks `placement`.
 _ENUMS: dict[str, Mapping[Any, int]] = {
@@ -87,7 +88,7 @@ _LOWER_KEYS = (
 )
 _SPECIAL = re.compile(r"[\\^$.|?*+()\[\]{}]")
 
-EFFECTIVE_KEYS = frozenset((*_NUMBERS, *_NAMES, *_CHOICES, "max-age"))
+EFFECTIVE_KEYS = frozenset((*_NUMBERS, *_NAMES, *_CHOICES, "max-age", _PROTECTED))
 
 
 def policy_of(given: Definition, namespace: str, name: str, *, is_operator: bool) -> pb.Policy:
@@ -204,6 +205,8 @@ def _keys_of(values: dict[str, Any]) -> dict[str, Any]:
     """Converts the fields of `PolicySettings`, given by name, to RabbitMQ's keys."""
     fields = {key: field for key, (field, _, _) in _NUMBERS.items()} | _NAMES
     definition = {key: values[field] for key, field in fields.items() if field in values}
+    if values.get(_PROTECTED):
+        definition[_PROTECTED] = True
     for key, numbers in _ENUMS.items():
         for name, number in numbers.items():
             if values.get(key.replace("-", "_")) == number:
@@ -229,6 +232,8 @@ def _settings_of(definition: Mapping[str, Any], *, is_for_streams: bool) -> pb.P
             values[_NAMES[key]] = value
         elif key in _ENUMS:
             values[key.replace("-", "_")] = _ENUMS[key][value]
+    if definition.get(_PROTECTED):
+        values[_PROTECTED] = True
     if age_ms := parse_age_ms(definition.get("max-age", "")):
         values["retention_ms"] = age_ms
     if not 0 <= values.get("delivery_limit", 0) <= DELIVERY_LIMIT_MAX:
@@ -250,6 +255,8 @@ def _is_valid(key: str, value: object) -> bool:
     if key in _NUMBERS:
         _, least, _ = _NUMBERS[key]
         return type(value) is int and value >= least
+    if key == _PROTECTED:
+        return isinstance(value, bool)
     if not isinstance(value, str):
         return False
     if key in _CHOICES:

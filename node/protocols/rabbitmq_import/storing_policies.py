@@ -18,7 +18,7 @@ from dataclasses import dataclass, replace
 from node.api.policy_rules import ResourceKind, folded_settings, matched_kinds, queue_kind
 from node.base.impact_text import described_loss
 from node.base.work.pace import pause_if_due
-from node.protocols.definitions.planner import Change, Item, Planner
+from node.protocols.definitions.planner import Change, Conflict, Item, Planner
 from node.protocols.definitions.topology import PolicyKind
 from node.protocols.rabbitmq_import.definitions import PREDECLARED
 from node.protocols.rabbitmq_import.plan import ImportPlan, PlannedExchange, PlannedQueue
@@ -62,7 +62,12 @@ class PolicyImporter:
             current = existing.get(self._kind.key(stated.policy))
             policy = self._planner.limited(self._kind, Item(*stated.item), current, stated.policy)
             planned = stated._replace(policy=policy)
-            if (change := await self._kind.change(current, planned.policy)) is None:
+            try:
+                change = await self._kind.change(current, planned.policy)
+            except Conflict as conflict:
+                self._planner.refusals.append((Item(*stated.item), conflict))
+                continue
+            if change is None:
                 self._planner.unchanged["policy"] += 1
             elif not await self._store_or_fold(planned, current, change):
                 continue

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import suppress
 from itertools import compress
 
@@ -103,6 +103,7 @@ async def _del(session: ClientSession, args: Sequence[bytes]) -> Reply:
             # KEYS lists `KEY` and its partitions `KEY#N`, so DEL accepts them together.
             if key_of_stream(topic) is None or _stream_of(key) not in given:
                 check_deletable(session, key, topic, "be deleted", "use 'quorumq topic delete'")
+            session.keys.require_unprotected(topic)
             topics[topic.name] = topic
             await asyncio.sleep(0)
     names = await _unexpired(session, topics.values())
@@ -125,15 +126,22 @@ async def _flush(session: ClientSession, args: Sequence[bytes], namespaces: list
     await session.keys.catch_up(session.new_context())
     context = session.new_context()
     await session.keys.admit_listing(context)
-    for namespace in dict.fromkeys(namespaces):
-        streams: list[Topic] = []
-        async for rows in session.keys.topics(namespace, [""]):
-            if key_of_stream(rows.topic) is not None and context.may_list(rows.topic.name):
-                streams.append(rows.topic)
-            if len(streams) == _PARALLEL_DELETIONS:
-                await _delete(session, streams)
-                streams = []
-        await _delete(session, streams)
+
+    async def streams() -> AsyncIterator[Topic]:
+        for namespace in dict.fromkeys(namespaces):
+            async for rows in session.keys.topics(namespace, [""]):
+                if key_of_stream(rows.topic) is not None and context.may_list(rows.topic.name):
+                    yield rows.topic
+
+    async for topic in streams():  # A refused command deletes nothing.
+        session.keys.require_unprotected(topic)
+    batch: list[Topic] = []
+    async for topic in streams():
+        batch.append(topic)
+        if len(batch) == _PARALLEL_DELETIONS:
+            await _delete(session, batch)
+            batch = []
+    await _delete(session, batch)
     return OK
 
 

@@ -125,6 +125,8 @@ class ExpiryChanges:
             topic: Topic | None = await unless_missing(lookup)
             if topic is not None:
                 check_deletable(session, key, topic, "expire", _RETENTION_ADVICE)
+                if not is_only_persist:
+                    session.keys.require_unprotected(topic)
                 self._admitted[key] = AdmittedExpiry(topic, list(rules.values()), [])
         except CommandError as error:
             self._admitted[key] = None

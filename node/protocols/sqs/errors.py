@@ -129,6 +129,8 @@ def error_of(refused: RequestRefused) -> SqsError:
     error = refused.error
     if reason in QUEUE_GONE:
         return no_such_queue()
+    if refused.is_protection:
+        return SqsError("UnsupportedOperation", error.message)
     otherwise = "ServiceUnavailable" if error.retriable else "InternalFailure"
     return SqsError(_CODE_OF_REASON.get(reason, otherwise), error.message)
 

@@ -23,6 +23,7 @@ from node.store.metadata.mirrors.topics import unlist_deleted
 from node.store.metadata.objects import apply as apply_objects
 from node.store.metadata.objects import commands as o
 from node.store.metadata.objects.model import NODE_KIND, QUEUE_KIND, REMOTE_STORE_NOTE, StoredObject
+from node.store.metadata.protection import refuse_protected
 from node.store.metadata.renaming import RenameTopic, rename_topic
 from node.store.metadata.restore import apply as apply_restore
 from node.store.metadata.routing import apply as apply_routing
@@ -121,6 +122,8 @@ class TopicCatalog(MirrorTables, Catalog):
 
     def _apply(self, command: CatalogCommand) -> CatalogReply:
         if self.mirrors and (refused := apply_mirrors.refuse_read_only(self, command)):
+            return replace(refused, version=self.version)
+        if refused := refuse_protected(self, command):
             return replace(refused, version=self.version)
         changes_before = self.shared.changes
         topics_before = self.shared.counters.topics

@@ -29,11 +29,12 @@ from cluster.interfaces import shown as shown
 from cluster.tasks import TaskGroup
 from node.base.background.rounds import SharedRounds
 from node.base.rpc.call import Deadline
-from node.base.rpc.errors import RequestRefused, refused_of
+from node.base.rpc.errors import RequestRefused, protection_refusal, refused_of
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.objects import commands as o
 from node.store.metadata.objects.model import ALL_OBJECTS_BYTES_MAX, OBJECTS_MAX
 from node.store.metadata.partition_router import full_name, require_topic
+from node.store.metadata.protection import PROTECTED_REASON
 from node.store.metadata.routing import commands as x
 from node.store.metadata.routing.apply import full_routing_limit
 from node.store.metadata.routing.filter_index import has_filters
@@ -114,8 +115,8 @@ class CatalogAccess:
 
     With `tasks`, concurrent callers share their requests to the controller: catch-ups, and the
     commands that create and delete shared topics. `is_leased` returns whether this node is sure to
-    know all policies, and has recently reached the controller. `guard` returns the CommandGuard
-    lazily, because that needs this object.
+    know all policies, and has recently reached the controller. `guards` is called
+    lazily, because they need this object.
     """
 
     def __init__(
@@ -125,12 +126,12 @@ class CatalogAccess:
         tasks: TaskGroup | None = None,
         *,
         is_leased: Callable[[], bool] = lambda: False,
-        guard: Callable[[], CommandGuard] | None = None,
+        guards: Callable[[], Sequence[CommandGuard]] = tuple,
     ) -> None:
         self.controller = controller
         self.catalog = catalog
         self.is_leased = is_leased
-        self._guard = guard
+        self._guards = guards
         self._refreshes = SharedRounds(tasks, "catalog refresh", self._refresh)
         self._batches = SharedRounds(
             tasks, "catalog commands", self._propose_all, items_max=_COMMANDS_PER_BATCH
@@ -263,8 +264,8 @@ class CatalogAccess:
         """Works like `command`, but does not catch up first."""
         while True:
             command = make()
-            if self._guard is not None:
-                await self._guard().before(command, deadline)
+            for guard in self._guards():
+                await guard.before(command, deadline)
             try:
                 if self._is_batched(command):
                     reply = await self._propose_in_turn(command, deadline)
@@ -273,8 +274,8 @@ class CatalogAccess:
             except ControllerUnavailable as error:
                 raise refused_of(error) from error
             if isinstance(reply, reply_type):
-                if self._guard is not None:
-                    await self._guard().after(command, deadline)
+                for guard in self._guards():
+                    await guard.after(command, deadline)
                 return reply
             assert isinstance(reply, c.CatalogRefused), f"{command} was answered by {reply}"
             if reply.reason != c.CatalogReason.STALE or deadline.left_s() <= 0:
@@ -329,6 +330,8 @@ class CatalogAccess:
         return reply.replies if isinstance(reply, c.BatchApplied) else [reply] * len(commands)
 
     def _refused(self, command: c.CatalogCommand, reply: c.CatalogRefused) -> RequestRefused:
+        if reply.reason == PROTECTED_REASON:
+            return protection_refusal(reply.message)
         is_full = reply.reason == c.CatalogReason.QUOTA
         return RequestRefused(
             public_reason(reply.reason),

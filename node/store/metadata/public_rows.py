@@ -6,8 +6,10 @@ from functools import lru_cache
 
 from cluster.controller.model import Operation, OperationKind
 from node.base.rpc.errors import KIND_OF
+from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_access import public_reason
 from node.store.metadata.copies import former_names, is_inert
+from node.store.metadata.protection import protected_by, topic_protection
 from node.store.metadata.topics import subscription_settings
 from node.store.metadata.topics.model import Subscription, Topic
 from node.store.metadata.topics.replication import pending_factor
@@ -49,7 +51,16 @@ def _config(settings: bytes, partitions: int, factor: int, is_shared: bool) -> p
     return config
 
 
-def topic_info(topic: Topic, read_only_reason: str | None = None) -> pb.TopicInfo:
+def described_topic(catalog: TopicCatalog, topic: Topic) -> pb.TopicInfo:
+    """Adds to `topic_info` what mirrors and policies decide."""
+    info = topic_info(topic)
+    reason = catalog.why_read_only(topic)
+    protection = topic_protection(catalog, topic)
+    info.MergeFrom(pb.TopicInfo(read_only_reason=reason, protected_by=protected_by(protection)))
+    return info
+
+
+def topic_info(topic: Topic) -> pb.TopicInfo:
     return pb.TopicInfo(
         name=topic.name,
         topic_id=topic.topic_id,
@@ -58,7 +69,6 @@ def topic_info(topic: Topic, read_only_reason: str | None = None) -> pb.TopicInf
         partition_epoch=topic.partition_epoch,
         hash_slots=topic.hash_slots,
         pending_replication_factor=pending_factor(topic) or None,
-        read_only_reason=read_only_reason,
         is_inert=is_inert(topic) or None,
         former_names=former_names(topic.name, topic.former_names),
         uses_append_time=settings_of(topic).uses_append_time or None,

@@ -31,6 +31,10 @@ MUTANTS = {
     "consent_covers_any_loss": Mutant(
         "removed more than announced", {"node.base.consent:_covers": "return True"}
     ),
+    "protection_is_ignored": Mutant(
+        "protection failed",
+        {"node.store.metadata.protection_checks:require_unprotected": "return None"},
+    ),
     "queue_drops_what_it_gives_up": Mutant(
         "removal that nobody chose",
         {"node.delivery.dead_letters.mover:_is_meant_to_go": "return True"},

@@ -24,6 +24,7 @@ from node.base.rpc.paging import after_of, page, page_size, token_of
 from node.messaging.mqtt.mappings.service import MappingService, identity
 from node.messaging.mqtt.message import MqttMessage
 from node.messaging.mqtt.retained.service import RetainedMessagePage, RetainedMessages
+from node.store.metadata.protection_checks import require_unprotected_records
 from node.store.metadata.topics.model import RETAINED_TOPIC
 from quorumq.v1 import mqtt_pb2 as pb
 
@@ -90,6 +91,8 @@ class MqttAdminApi:
         check_retained(request, context)
         namespace = request.namespace
         topic = self._catalog.topic_by_name(f"{namespace}/{RETAINED_TOPIC}")
+        if topic is not None:
+            require_unprotected_records(self._catalog, topic)
         ends = counted_ends(request.consent, topic.topic_id) if topic else None
         end_offset = None if ends is None else ends.get(0, 0)
         found = await self._retained_page(request, context, end_offset)

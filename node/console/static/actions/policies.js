@@ -57,7 +57,7 @@ export const POLICY_SETTINGS = [
   "dead_letter_routing_key dead_letter_strategy",
   "delivery_limit retry_delay_ms retry_delay_ms_max ack_timeout_ms",
   "idle_expiry_ms retention_ms retention_bytes local_retention_ms local_retention_bytes",
-  "replication_factor alternate_exchange placement",
+  "replication_factor alternate_exchange placement protected",
 ]
   .flatMap((names) => names.split(" "))
   .map((name) => {
@@ -114,6 +114,7 @@ export function settingText({ name, type, options }, settings) {
   const value = settings[name];
   if (value === "") return name.endsWith("exchange") ? "The default exchange" : "Empty";
   if (value === 0 && name.includes("retention")) return "No limit";
+  if (type === "switch") return value ? "Yes" : "No";
   if (type === "size" || type === "duration") return exactQuantity(value, type);
   return type === "integer" ? count(value) : (options?.[value] ?? value);
 }

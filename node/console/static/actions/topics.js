@@ -58,6 +58,12 @@ export const TOPIC_FIELDS = [
     advanced: true,
   },
   {
+    name: "protected",
+    label: "Protected",
+    type: "switch",
+    help: "Refuses deletions, purges, forward seeks and settings that would delete records.",
+  },
+  {
     name: "retention_consumed",
     label: "Delete consumed records",
     type: "switch",

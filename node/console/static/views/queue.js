@@ -138,6 +138,7 @@ function Replicated({ queue, query, tab: wanted }) {
   return html`<${Page} title=${qualifiedName(queue)} parents=${PARENTS} summary=${summary} actions=${actions}
     badges=${sums && subscriptionStatus(sums)}>
     ${queue.read_only_reason && notice("info", `${queue.read_only_reason}.`)}
+    ${queue.protected_by && notice("info", `This queue is protected by ${queue.protected_by}.`)}
     ${withheldNotice(samples.data)}
     ${tabs(REPLICATED_TABS, tab, (id) => queueHref(queue, id))}
     ${loaded({ data: info, error: subscription.error ?? query.error }, (it) => contents[tab]?.(it) ?? subscriptionTab(tab, it))}
@@ -189,6 +190,7 @@ function Stream({ queue, query, tab: wanted }) {
   return html`<${Page} title=${qualifiedName(queue)} parents=${PARENTS} summary=${summary}
     badges=${badge("neutral", "Stream")} actions=${actions}>
     ${queue.read_only_reason && notice("info", `${queue.read_only_reason}.`)}
+    ${queue.protected_by && notice("info", `This queue is protected by ${queue.protected_by}.`)}
     ${tabs(BASIC_TABS, tab, (id) => queueHref(queue, id))}${loaded(query, content)}
   <//>`;
 }

@@ -123,7 +123,7 @@ function columnsOf(statistics, partsOf) {
       label: "Queue",
       kind: "wide",
       cell: (it) =>
-        html`${link(queueHref(it), nameWithNamespace(it))} ${it.read_only_reason && badge("info", "Read-only")}`,
+        html`${link(queueHref(it), nameWithNamespace(it))} ${it.read_only_reason && badge("info", "Read-only")} ${it.protected_by && badge("neutral", "Protected")}`,
       sort: qualifiedName,
     },
     counted(

@@ -90,7 +90,7 @@ export function Topic({ name, tab: wanted }) {
     `${plural(topic.config.partitions ?? 0, "partition")} · ${plural(topic.config.replication_factor ?? 0, "replica")}${pending} · ${placementText(topic.config)} · Retention ${retentionText({ ...topic.config, ...effective })}${timestamps}`;
   return html`<${Page} title=${shortName(name)} parents=${[["Topics", href(["topics"])]]}
     badges=${figures && topicStatus(figures)} summary=${summary} actions=${actions}>
-    ${loaded(query, ({ config, read_only_reason, is_inert, denied_sources }) => {
+    ${loaded(query, ({ config, read_only_reason, protected_by, is_inert, denied_sources }) => {
       const props = { topic: name, partitions: config.partitions };
       const content = {
         records: () => html`<${TopicRecords} ...${props} />`,
@@ -104,6 +104,7 @@ export function Topic({ name, tab: wanted }) {
       }[tab];
       return [
         read_only_reason && notice("info", `${read_only_reason}.`),
+        protected_by && notice("info", `This topic is protected by ${protected_by}.`),
         is_inert && notice("info", "This copy is inert, so it holds back its dead letters."),
         Boolean(denied_sources?.length) &&
           notice("info", `Deny entries on ${denied_sources.join(", ")} apply to this topic too.`),

@@ -71,8 +71,8 @@ export function Topics() {
     {
       label: "Topic",
       kind: "wide",
-      cell: ({ name, read_only_reason }) =>
-        html`${link(topicHref(name), shortName(name))} ${read_only_reason && badge("info", "Read-only")} ${byName.get(name)?.is_dead_letter_topic && badge("neutral", "Dead letters")}`,
+      cell: ({ name, read_only_reason, protected_by }) =>
+        html`${link(topicHref(name), shortName(name))} ${read_only_reason && badge("info", "Read-only")} ${protected_by && badge("neutral", "Protected")} ${byName.get(name)?.is_dead_letter_topic && badge("neutral", "Dead letters")}`,
       sort: search,
     },
     {

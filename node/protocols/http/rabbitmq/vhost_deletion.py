@@ -70,6 +70,8 @@ async def _check_contents(call: ManagementCall) -> None:
         if page.is_mirrored:
             _refuse("a mirror may copy definitions to it")
         for one in page.resources:
+            if one.protection:
+                _refuse(one.protection)
             if not one.queue or one.sqs or one.role == provisioning.RESOURCE_ROLE_RESERVED:
                 _refuse(f"another protocol or a copy uses {_described(one)}; delete that first")
     mappings = ListMqttMappingsRequest(namespace=call.namespace)

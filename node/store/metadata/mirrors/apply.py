@@ -241,7 +241,7 @@ def refuse_read_only(tables: MirrorTables, command: CatalogCommand) -> CatalogRe
     topic = _changed_topic(tables, command)
     if topic is None or (why := tables.why_read_only(topic)) is None:
         return None
-    if isinstance(command, t.DeleteTopic) and (topic.kept_until_ms or _is_lost(tables, topic)):
+    if isinstance(command, t.DeleteTopic) and (topic.kept_until_ms or is_lost(tables, topic)):
         return None  # An operator may delete a topic that is set aside or lost.
     if isinstance(command, t.AlterTopic) and command.settings == topic.settings:
         return None  # The replication factor is this cluster's own.
@@ -251,7 +251,7 @@ def refuse_read_only(tables: MirrorTables, command: CatalogCommand) -> CatalogRe
     return refusal(t.TopicReason.READ_ONLY, why)
 
 
-def _is_lost(tables: MirrorTables, topic: Topic) -> bool:
+def is_lost(tables: MirrorTables, topic: Topic) -> bool:
     """Returns whether all replicas of a partition were on nodes that have been removed."""
     for group in filter(None, map(tables.host_group, topic.group_ids)):
         members = (

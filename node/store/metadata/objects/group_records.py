@@ -16,13 +16,17 @@ from functools import lru_cache
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.store.metadata.catalog_access import FRESH_S, CatalogAccess
-from node.store.metadata.objects.model import GROUP_KIND, OBJECT_BYTES_MAX, StoredObject
+from node.store.metadata.objects.model import (
+    GROUP_KIND,
+    GROUP_PREFIX,
+    OBJECT_BYTES_MAX,
+    StoredObject,
+)
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.store.metadata.topics.tables import TopicTables
 from node.v1.groups_pb2 import STORED_GROUP_TYPE_SHARE, GroupMemberRecord, GroupRecord
 
 # Group names are not divided into namespaces, because one group can read topics of several.
-_PREFIX = "_groups/"
 
 
 def encode_group(record: GroupRecord) -> bytes:
@@ -62,7 +66,7 @@ def exported_group(value: bytes) -> bytes:
 
 
 def key_of(row: StoredObject) -> str:
-    return row.name.removeprefix(_PREFIX)
+    return row.name.removeprefix(GROUP_PREFIX)
 
 
 def stored_keys(catalog: TopicTables) -> list[str]:
@@ -70,7 +74,7 @@ def stored_keys(catalog: TopicTables) -> list[str]:
 
 
 def object_name(key: str) -> str:
-    return _PREFIX + key
+    return GROUP_PREFIX + key
 
 
 def using_group(

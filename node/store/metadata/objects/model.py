@@ -22,6 +22,8 @@ MQTT_INBOUND_KIND = "mqtt-inbound"
 MQTT_OUTBOUND_KIND = "mqtt-outbound"
 VIRTUAL_HOST_KIND = "virtual-host"
 
+GROUP_PREFIX = "_groups/"
+
 # These objects of NODE_KIND belong to no single node.
 ALL_NODES = "_cluster/all"  # It holds the settings of all nodes.
 REMOTE_STORE_NOTE = "_cluster/remote-store"  # It exists once the remote store is in use.

@@ -49,6 +49,8 @@ def check_policy(policy: pb.Policy) -> None:
     check_values(settings, "policy.settings", _RANGES)
     for name, text in control_violations(settings):
         raise bad_config(f"policy.settings.{name}", text)
+    if settings.protected and policy.target == pb.POLICY_TARGET_EXCHANGES:
+        raise bad_config("policy.settings.protected", "applies only to queues and topics")
     retention = TopicConfig(**values_of(settings, TOPIC_LIMITS))
     for field, text in violations(retention, feature_level_max=1):
         raise bad_config(field.replace("config", "policy.settings", 1), text)

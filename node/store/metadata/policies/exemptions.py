@@ -29,8 +29,8 @@ from node.store.metadata.policies.queue_types import (
     skipped_kinds,
 )
 from node.store.metadata.policies.subjects import SUBSCRIBER_ATTRIBUTE, definition_of
+from node.store.metadata.policies.subjects import is_mqtt_queue as is_mqtt_queue
 from node.store.metadata.routing.filter_index import (
-    FILTERS_ATTRIBUTE,
     SESSION_ATTRIBUTE,
     SHARE_SUBSCRIPTION,
 )
@@ -212,14 +212,6 @@ def _warnings(exemptions: Iterable[Exemption], matched: Matched) -> Iterator[str
         if names := [name for name in fields if name in given]:
             verb = "is" if len(names) == 1 else "are"
             yield f"{', '.join(names)} {verb} skipped for {text}"
-
-
-def is_mqtt_queue(catalog: TopicTables, row: Subscription) -> bool:
-    """Returns whether the queue is that of an MQTT session or shared subscription."""
-    if (stored := catalog.queue_object_of(row.subscription_id)) is None:
-        return False
-    attributes = definition_of(stored).attributes
-    return SESSION_ATTRIBUTE in attributes or FILTERS_ATTRIBUTE in attributes
 
 
 def exemptions_version(catalog: TopicTables, row: Subscription) -> int:

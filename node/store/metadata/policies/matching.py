@@ -3,6 +3,8 @@
 Of each of the two kinds, the matching policy with the highest priority applies. Every change of a
 policy yields a new PolicySet, whose *generation* is one higher. A cached result names the
 generation that found it, so a later set tests only the policies that could change it.
+
+Protection is independent of that order, so that a new policy cannot lift it by its priority.
 """
 
 from __future__ import annotations
@@ -34,6 +36,7 @@ from quorumq.v1.queues_pb2 import DEAD_LETTER_STRATEGY_AT_LEAST_ONCE, QueueInfo
 # A scan of all resources pauses after this many, since each may be matched against every policy.
 MATCHED_PER_TURN = 64
 _REMEMBERED_MAX = 100_000
+_ALL_TARGETS = pb.POLICY_TARGET_ALL, pb.POLICY_TARGET_UNSPECIFIED
 
 
 class Subject(NamedTuple):
@@ -98,8 +101,21 @@ class PolicySet:
             field.name for policy in self.policies for field, _ in policy.settings.ListFields()
         }
         earlier_since = earlier._since if earlier else {}
+        self._protecting: dict[str, list[_Rule]] = {}  # by namespace
         for policy in self.policies:
-            self._add_rule(policy, earlier_since)
+            if policy.settings.protected:
+                self._add_protection(policy)
+            if not only_protects(policy):
+                self._add_rule(policy, earlier_since)
+        self.protects = bool(self._protecting)
+
+    def _add_protection(self, policy: pb.Policy) -> None:
+        """It also protects the types of queues that its other settings make it skip."""
+        kinds = tuple(kind for kind in ResourceKind if kind.is_covered_by(policy.target))
+        with suppress(ValueError):  # Only a restore can store an unchecked pattern.
+            pattern = compile_pattern(policy.pattern)
+            rule = _Rule(_rank(policy), kinds, pattern, policy, self._generation)
+            self._protecting.setdefault(policy.namespace, []).append(rule)
 
     def _add_rule(self, policy: pb.Policy, earlier_since: dict[tuple[object, ...], int]) -> None:
         kinds = matched_kinds(policy)
@@ -138,6 +154,13 @@ class PolicySet:
             )
             self._matched[subject] = self._generation, matched
         return matched
+
+    def protecting(self, subject: Subject | None) -> pb.Policy | None:
+        """Returns a policy that protects the resource, whatever its priority."""
+        if subject is None:
+            return None
+        rules = self._protecting.get(subject.namespace, ())
+        return next((rule.policy for rule in rules if rule.matches(subject)), None)
 
     def all_matching(self, subject: Subject, *, is_operator: bool) -> list[pb.Policy]:
         """Returns the matching policies by priority."""
@@ -181,6 +204,20 @@ class PolicySet:
 
 def policy_key(policy: pb.Policy) -> tuple[str, bool, str]:
     return policy.namespace, policy.is_operator, policy.name
+
+
+def only_protects(policy: pb.Policy) -> bool:
+    """Such a policy does not take the place of one with a lower priority."""
+    return policy.settings == pb.PolicySettings(protected=True) and not policy.ignored_keys_json
+
+
+def lifts_protection(old: pb.Policy, new: pb.Policy | None) -> bool:
+    """Returns whether replacing or deleting a policy may leave something unprotected."""
+    if not old.settings.protected:
+        return False
+    if new is None or not new.settings.protected:
+        return True
+    return new.pattern != old.pattern or new.target not in (old.target, *_ALL_TARGETS)
 
 
 def matched_kinds(policy: pb.Policy) -> tuple[ResourceKind, ...]:

@@ -70,7 +70,7 @@ def skipped_kinds(policy: pb.Policy, matching: int | None = None) -> dict[Resour
     settings that cause this. `matching` replaces the policy's own rule."""
     if matching is None:
         matching = policy.matching
-    fields = [field.name for field, _ in policy.settings.ListFields()]
+    fields = [field.name for field, _ in policy.settings.ListFields() if field.name != "protected"]
     retention = [name for name in fields if name in RETENTION_FIELDS]
     causes = {}
     if is_for_backlogs(policy) and not (retention or asks_for_tiering(policy.settings)):

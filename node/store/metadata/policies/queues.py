@@ -2,7 +2,7 @@
 
 A value comes from a default, from the queue's own declaration, or from a policy or an operator
 policy. precedence.py chooses among them, and exemptions.py lists what a queue skips. A queue never
-expires while a persistent MQTT session belongs to it, or a mirror drains into it.
+expires while it is protected, a persistent MQTT session belongs to it, or a mirror drains into it.
 
 *Values* (`Settings`) map the name of each setting to its value and its source, and are also shown
 to users. `_with_values` turns them into the `QueueSettings` that a queue's leader works with.
@@ -21,7 +21,6 @@ from node.store.metadata.policies.delivery_controls import as_controls, control_
 from node.store.metadata.policies.earlier_ttls import ttl_periods
 from node.store.metadata.policies.exemptions import (
     exemptions_version,
-    is_mqtt_queue,
     queue_exemptions,
     without_exempt,
 )
@@ -41,7 +40,8 @@ from node.store.metadata.policies.precedence import (
     with_source,
 )
 from node.store.metadata.policies.queue_types import untyped_keys
-from node.store.metadata.policies.subjects import queue_subject
+from node.store.metadata.policies.subjects import is_mqtt_queue, queue_subject
+from node.store.metadata.protection import subscription_protection
 from node.store.metadata.routing.filter_index import SHARE_SUBSCRIPTION
 from node.store.metadata.topics.delivery_controls import pause_end_ms, rate_limit_of
 from node.store.metadata.topics.delivery_limits import COUNTED_DELIVERIES_MAX, wide_delivery_limit
@@ -78,7 +78,9 @@ def settings_with_policies(catalog: MirrorTables, row: Subscription) -> QueueSet
     if row.name == SHARE_SUBSCRIPTION and settings.rules and catalog.has_persistent_members(row):
         rules = replace(settings.rules, auto_delete=False, idle_expiry_ms=None)
         return replace(settings, rules=rules)
-    if catalog.mirrors and _may_expire(settings) and is_drained(catalog, row):
+    has_expiry = settings.idle_expiry_ms or (settings.rules and settings.rules.idle_expiry_ms)
+    is_protected = has_expiry and subscription_protection(catalog, row)
+    if is_protected or (catalog.mirrors and _may_expire(settings) and is_drained(catalog, row)):
         lasting_rules = settings.rules and replace(
             settings.rules, auto_delete=False, idle_expiry_ms=None
         )

@@ -9,6 +9,7 @@ from node.store.metadata.holding_queues import held_for
 from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
 from node.store.metadata.policies.matching import ResourceKind, Subject
 from node.store.metadata.policies.scope import provenance_of
+from node.store.metadata.routing.filter_index import FILTERS_ATTRIBUTE, SESSION_ATTRIBUTE
 from node.store.metadata.topics.model import Subscription, Topic
 from node.store.metadata.topics.names import SEPARATOR, unescape
 from node.store.metadata.topics.tables import TopicTables
@@ -94,6 +95,14 @@ def owning_queue(catalog: TopicTables, topic: Topic) -> Subscription | None:
             is_owner = definition_of(stored).owns_topic
             return catalog.subscription_by_id(stored.subscription_id) if is_owner else None
     return None
+
+
+def is_mqtt_queue(catalog: TopicTables, row: Subscription) -> bool:
+    """Returns whether the queue is that of an MQTT session or shared subscription."""
+    if (stored := catalog.queue_object_of(row.subscription_id)) is None:
+        return False
+    attributes = definition_of(stored).attributes
+    return SESSION_ATTRIBUTE in attributes or FILTERS_ATTRIBUTE in attributes
 
 
 def definition_of(stored: StoredObject) -> QueueDefinition:

@@ -13,7 +13,7 @@ from functools import lru_cache
 from cluster.controller.model import REPLICATION_FACTOR_MAX
 from node.base.records.ingest import BYTES_LIMIT, FEATURE_LEVELS, BatchLimits, features_at
 from node.partition import commands
-from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.mirrors.tables import MirrorTables
 from node.store.metadata.topics.kafka_configs import (
     KafkaLimits,
     kafka_configs_of,
@@ -52,6 +52,7 @@ _RANGES: dict[str, tuple[int, int, bool]] = {
     "local_retention_bytes": (1, 2**53 - 1, True),
     "local_retention_ms": (1, 2**53 - 1, True),
     "key_hash": (pb.KEY_HASH_QUORUMQ, pb.KEY_HASH_CRC32, True),
+    "protected": (0, 1, False),
 }
 _LIMITS = BatchLimits()
 _MACHINE = commands.Settings()
@@ -123,7 +124,7 @@ def asks_for_tiering(config: pb.TopicConfig | PolicySettings) -> bool:
     return bool(config.local_retention_bytes or config.local_retention_ms)
 
 
-def feature_level_of(catalog: TopicCatalog) -> int:
+def feature_level_of(catalog: MirrorTables) -> int:
     """Returns the highest level that all nodes support. Every node supports level 1."""
     return max(1, catalog.counters.feature_level)
 
@@ -240,7 +241,7 @@ def settings_of(topic: Topic) -> TopicSettings:
     return parse(topic.settings, topic.settings_version)
 
 
-def settings_of_number(catalog: TopicCatalog, number: int) -> TopicSettings | None:
+def settings_of_number(catalog: MirrorTables, number: int) -> TopicSettings | None:
     """Returns a topic's settings, or None if it is deleted, read-only or being restored."""
     topic = catalog.topic(number)
     return None if topic is None or catalog.is_passive(number) else settings_of(topic)

@@ -26,11 +26,11 @@ async def operate(world, random):
         return
     await world.upgraded.wait()
     while world.is_running:
-        await _Round(world, random).play()
+        await Round(world, random).play()
         await world.pause(random)
 
 
-class _Round:
+class Round:
     def __init__(self, world, random):
         self.world = world
         self.random = random
