@@ -128,7 +128,8 @@ def set_policy(dead_letter_queue: str | None, dry_run: bool, yes: bool, **given:
                 " --dead-letter-routing-key"
             )
         given |= route
-    settings = {name: given.pop(name) for name in pb.PolicySettings.DESCRIPTOR.fields_by_name}
+    names = pb.PolicySettings.DESCRIPTOR.fields_by_name
+    settings = {name: given.pop(name) for name in names if name in given}
     given |= settings_given(pb.PolicySettings, (), settings)
 
     response = _change(
