@@ -32,6 +32,7 @@ from node.delivery.push.sources import (
 from node.delivery.queue.leader.presence import TAKEOVER_PREFIX
 from node.delivery.queue.leader.registry import DispatcherRegistry
 from node.delivery.queue.leader.session_updates import SHARED_CONSUMER_NAME
+from node.delivery.queue.pauses import QueuePauses
 from node.delivery.queue.receipts import subscription_of
 from node.delivery.queue.session.consume_session import ConsumeSession
 from node.delivery.queue.session.fetcher import LEASING_MAX, QueueFetcher
@@ -40,7 +41,6 @@ from node.delivery.queue.session.pull import PullService
 from node.delivery.queue.session.session_services import SessionServices
 from node.delivery.queue.session.settlements import SettlementForwarder
 from node.delivery.queue.session.supply_feed import DemandPools
-from node.delivery.queue.settings_in_force import SettingsCache
 from node.delivery.selectors import check_selector
 from node.delivery.session_opening import hold_ms, new_session_id, session_request
 from node.delivery.stream.owners import PartitionOwners
@@ -95,7 +95,8 @@ class ConsumeService:
         self._counters = counters
         self._random = platform.random
         self._wall_ms = wall_ms
-        settings_of = SettingsCache(router.catalog).get
+        pauses = self.pauses = QueuePauses(router, access.controller, calls, wall_ms)
+        settings_of = pauses.settings_of
         self.dispatchers = DispatcherRegistry(
             router=router,
             settings_of=settings_of,
@@ -112,9 +113,9 @@ class ConsumeService:
         self._heartbeats = NodeHeartbeats(router, calls, tasks)
         self._reviews = WeakValueDictionary[int, IdleReviews]()
         self._sessions = SessionServices(
-            router, self._settling, self._open_link, draining, self._heartbeats, self._pools
+            router, self._settling, self._open_link, draining, self._heartbeats, self._pools, pauses
         )
-        self._pulling = PullService(router, self.dispatchers, self._pools, tasks, draining)
+        self._pulling = PullService(router, self.dispatchers, self._pools, tasks, draining, pauses)
         leasing = asyncio.Semaphore(LEASING_MAX)
         self._new_fetcher = partial(QueueFetcher, self._pulling, self._settling, leasing)
         self.owners = PartitionOwners(

@@ -93,6 +93,7 @@ class ReplicatedSource:
 
     def __post_init__(self) -> None:
         self.roster = ConsumerRoster()
+        self._subscription_id = self.names.subscription_id
         self.failure: RequestRefused | None = None
         self._uses = 0  # calls of `attach` and `take`
         self._on_groups: Callable[[], None] | None = None
@@ -149,7 +150,15 @@ class ReplicatedSource:
             self._polls.calls -= 1
 
     async def count_ready(self) -> int:
-        return await self.count_queue()
+        ready = await self.count_queue()
+        return 0 if self._is_paused() else ready
+
+    def is_held_back(self) -> bool:
+        return self._shared is not None and self._shared.session.withheld.is_next_held_back()
+
+    def _is_paused(self) -> bool:
+        """Returns whether an operator has paused the queue, unlike `SharedSession.paused`."""
+        return self._shared is not None and self._shared.session.withheld.is_paused()
 
     def has_ready(self) -> bool:
         if (shared := self._shared) is None:
@@ -438,8 +447,11 @@ class ReplicatedSource:
         self._stop_leasing_ahead()
 
     def _give_back_overdue(self, shared: SharedSession) -> bool:
-        """Gives the buffer back if a record may have expired there, and returns whether it did."""
+        """Gives the buffer back if a record may have expired there or the queue is paused, and
+        returns whether it did."""
         is_overdue = shared.waits_until_ms < math.inf and shared.waits_until_ms <= self.wall_ms()
+        if self._subscription_id not in shared.node.pauses.unrestricted:
+            is_overdue |= self._is_paused()
         if is_overdue:
             self._give_back(shared)
         return is_overdue
@@ -523,8 +535,11 @@ class ReplicatedSource:
         def is_over() -> bool:
             if taker.done() or self._has_groups:
                 return True
-            shared = self._shared
-            return shared is not None and len(read_failures()) == len(shared.session.partitions)
+            if (shared := self._shared) is None:
+                return False
+            if self._subscription_id not in shared.node.pauses.unrestricted and self._is_paused():
+                return True
+            return len(read_failures()) == len(shared.session.partitions)
 
         taker: asyncio.Future[SourcedMessage] = self._loop.create_future()
         self._polls.takers.append(taker)
@@ -538,7 +553,7 @@ class ReplicatedSource:
                 if self._shared and self._shared.session.credit.is_standby:
                     break
                 # The last record may be on its way here, so one more wait follows.
-                is_last = not await self.count_queue()
+                is_last = self._is_limit_reached() or not await self.count_queue()
         except BaseException:
             if taker.done():
                 self.settle([taker.result().receipt], Disposition.REQUEUE)
@@ -552,6 +567,11 @@ class ReplicatedSource:
         if failures := read_failures():
             raise RequestRefused.from_error(failures[0].error)
         return None
+
+    def _is_limit_reached(self) -> bool:
+        """Returns whether the leaders of a queue with a rate limit offer no record."""
+        settings = self.settings()
+        return settings is not None and settings.rate is not None and not self.has_ready()
 
     @property
     def _has_groups(self) -> bool:

@@ -166,6 +166,9 @@ class LeasingSource(Protocol):
         """The session's id, which is empty between two sessions, and how many of its records
         consumers hold or have settled without an answer."""
 
+    def is_held_back(self) -> bool:
+        """Returns whether a pause or a rate limit makes the queue look empty for now."""
+
     def is_standby(self, receiver: PushReceiver) -> bool:
         """Returns whether another consumer of this source gets all of its messages."""
 

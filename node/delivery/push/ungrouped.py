@@ -143,6 +143,9 @@ class MovableSource:
         with self._shared.interrupting(), self._current.interrupting():
             yield
 
+    def is_held_back(self) -> bool:
+        return self._current.is_held_back()
+
     def is_standby(self, receiver: PushReceiver) -> bool:
         return self._current.is_standby(receiver)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 
@@ -17,6 +18,8 @@ from node.v1.objects_pb2 import QueueDefinition
 _SQS_ATTRIBUTES = "sqs"
 _FIFO_SUFFIX = ".fifo"
 _CACHED_MAX = 10_000
+
+SettingsOf = Callable[[str], QueueSettings | None]  # by subscription id; None if it was deleted
 
 
 class SettingsCache:

@@ -32,6 +32,7 @@ from node.delivery.queue.leader.registry import view_queue
 from node.delivery.redis_groups.early_read import EarlyRead
 from node.delivery.redis_groups.proposer import StepProposer
 from node.delivery.redis_groups.reports import describe_group, pending_page
+from node.delivery.redis_groups.throttling import DELIVERING, is_closed, throttle
 from node.delivery.redis_groups.window import (
     WAIT_S,
     WINDOW_BATCHES,
@@ -111,6 +112,9 @@ class RedisGroupLeader:
         step = request.step
         if step.kind == _Step.KIND_READ_NEW:
             await _admit_reader(leader)
+        tokens = 0
+        if leader.gate.is_active and step.kind in DELIVERING and not step.just_id:
+            tokens = await throttle(leader, step)
         if step.force and step.entries.ms and step.kind in _FORCING:
             if (row := self._router.catalog.subscription_by_id(request.subscription_id)) is None:
                 raise LeaderNotReady("this node does not know the subscription")
@@ -130,6 +134,8 @@ class RedisGroupLeader:
                 raise RequestRefused("BAD_REQUEST", f"{text} message group")
         else:
             raise LeaderNotReady("the next entries are not ready for delivery")
+        if tokens:
+            leader.gate.put_back(tokens - len(result.entries.ms))
         if result.limit or result.is_late:
             raise _refusal_of(result)
         response = pb.StepResponse()
@@ -196,7 +202,8 @@ class RedisGroupLeader:
         if leader.has_ended or consumer is None or now_ms - consumer.seen_at_ms >= _SEEN_LOGGED_MS:
             return True
         readable, _ = count_readable(leader, _min_idle_ms(request))
-        if readable > 0 or needs_scheduler(leader):
+        is_open = not (leader.gate.is_active and is_closed(leader))
+        if is_open and (readable > 0 or needs_scheduler(leader)):
             return True
         seen = self._seen_at_ms.setdefault(leader, {})
         seen.pop(request.consumer, None)

@@ -24,6 +24,7 @@ from node.delivery.dead_letters.targets import named_subscriptions
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.scheduling.classification import needs_classification
 from node.delivery.queue.scheduling.ready_rows import ReadyRows
+from node.delivery.redis_groups.throttling import within_gate
 from node.log.redis_streams import index
 from node.partition.offset_bits import first_bit, offsets_of
 from node.partition.redis_groups.context import StepContext
@@ -251,6 +252,8 @@ def count_expected(
     local: LocalReplica, leader: QueueLeader, min_idle_ms: int | None
 ) -> tuple[int, float]:
     """Works like `count_readable`, but includes the entries that a read can take ahead."""
+    if leader.gate.is_active:
+        return within_gate(leader, *count_readable(leader, min_idle_ms))
     if (adding := _readable_ahead(local, leader)) is not None:
         return adding.append.record_count, inf
     return count_readable(leader, min_idle_ms)

@@ -18,6 +18,7 @@ from cluster.api import RaftRefused
 from node.base.rpc.errors import RequestRefused
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
 from node.delivery.queue.leader.dead_letter_progress import DeadLetterProgress
+from node.delivery.queue.leader.gate import DeliveryGate
 from node.delivery.unused import expires_in_ms
 from node.partition.commands import MarkIdle
 from node.store.metadata.topics.subscription_settings import QueueRules
@@ -51,9 +52,14 @@ class QueueLifetime(LeaderPart):
     """
 
     def __init__(
-        self, context: QueueContext, dead_letters: DeadLetterProgress, mark: QueueIdleMark
+        self,
+        context: QueueContext,
+        dead_letters: DeadLetterProgress,
+        mark: QueueIdleMark,
+        gate: DeliveryGate,
     ) -> None:
         super().__init__(context)
+        self._gate = gate
         self.usage = Usage.IN_USE
         self.pull_count = 0  # It includes pulls that found nothing, which leave no session.
         self._waiting_pulls = 0  # Without `idle_expiry_ms`, pulls wait on their own nodes instead.
@@ -114,8 +120,11 @@ class QueueLifetime(LeaderPart):
             self._waiting_pulls -= 1
 
     def awaits_delayed(self) -> bool:
-        """Returns whether a record is not due yet. No consumer could have taken it, so the queue is
-        not idle. This reads the rows, because a new leader builds its timers gradually."""
+        """Returns whether the queue is paused or a record is not due yet. No consumer could have
+        taken it, so the queue is not idle. This reads the rows, because a new leader builds its
+        timers gradually."""
+        if self._gate.is_paused:
+            return True
         queue = self._queue
         state = queue.next_id, queue.delayed_records
         if not queue.delayed_records or state == self._searched_state:

@@ -24,11 +24,12 @@ from node.base.records.groups import GROUPED
 from node.base.records.ingest import FEATURES
 from node.base.rpc.errors import refused_of
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
+from node.delivery.queue.leader.gate import DeliveryGate
 from node.delivery.queue.leader.reserves import LeaseReserves
 from node.delivery.queue.leader.settle_calls import SettlementBatch
 from node.delivery.queue.leader.supply import PRIORITY_WAIT_MS, SupplyReporter
 from node.delivery.queue.scheduling.classification import examines_records
-from node.delivery.queue.scheduling.consumers import Supply
+from node.delivery.queue.scheduling.consumers import ConsumerSelector, Supply
 from node.delivery.queue.scheduling.lease_ahead import TICK_S
 from node.delivery.queue.scheduling.scheduler import UpdatePlan
 from node.log.partition_growth.order import QueueHold
@@ -64,8 +65,10 @@ class LeasePlanner(LeaderPart):
         on_damage: Callable[[StorageError], None],
         reserves: LeaseReserves,
         fetches: KeyedTasks,
+        gate: DeliveryGate,
     ) -> None:
         super().__init__(context)
+        self._gate = gate
         self._supply = supply
         self._hold = hold
         self._on_damage = on_damage
@@ -92,6 +95,10 @@ class LeasePlanner(LeaderPart):
     @property
     def has_records(self) -> bool:
         """Whether some records may be leased now. Others may be waiting behind them."""
+        if self._gate.is_active:
+            self._gate.refresh()
+            if self._gate.is_closed:
+                return False
         return not self.update_hold() and self._scheduler.has_records
 
     def update_hold(self) -> bool:
@@ -128,6 +135,8 @@ class LeasePlanner(LeaderPart):
     def admit(self, append: Append, settings: QueueSettings, *, index: int) -> Overflow | bool:
         """Decides on an Append for a queue that rejects overflow. False means not yet."""
         selector = self._consumers.begin_entry(index, single_active=settings.single_active_consumer)
+        if self._gate.is_active and (self._gate.is_paused or self._gate.is_throttling):
+            selector = ConsumerSelector()  # Credit makes no room, since it cannot be used.
         try:
             verdict = self._scheduler.admit(selector, append, settings, index=index)
         except NotCached as miss:
@@ -150,7 +159,11 @@ class LeasePlanner(LeaderPart):
             self.update_hold()
         settings = self._settings()
         selector = self._consumers.begin_entry(index, single_active=settings.single_active_consumer)
+        if self._gate.is_active or self._scheduler.allowance is not None:
+            self._consult_gate()
         grants = self._scheduler.grant_appended(selector, append, settings, index=index)
+        if self._gate.is_active:
+            self._gate.spend(sum(grants[4::5]))  # The count is the last of a grant's five numbers.
         if self._scheduler.recalls.take():
             self._recall_ahead(settings)
         return grants
@@ -194,6 +207,8 @@ class LeasePlanner(LeaderPart):
         """Adds leases, classifications and removals. `requeues` means that the update may return
         records to the queue."""
         self._update_settings = settings
+        if self._gate.is_active or self._scheduler.allowance is not None:
+            self._consult_gate()
         reserves = self._reserves.to_fill()
         self.update_hold()
         selector = self._consumers.begin_entry(index, single_active=settings.single_active_consumer)
@@ -218,6 +233,8 @@ class LeasePlanner(LeaderPart):
         plan.leased_rows.update((one.row_id, None) for one in batch.reclaimed if one.row_id)
         if batch.returned:
             self._spare_requeued(batch, settings, now)
+        if self._gate.is_active:
+            self._settle_with_gate(plan)
         if plan.damage is not None:
             self._on_damage(plan.damage)
         if plan.miss is None:
@@ -233,6 +250,34 @@ class LeasePlanner(LeaderPart):
         position = self._store.machine.stable_offset, self._queue.withdrawals
         self._planned_at = None if requeues else position
         _copy_plan(plan, update, settings)
+
+    def _consult_gate(self) -> None:
+        """Tells the scheduler how much the next entry may lease."""
+        if self._scheduler.allowance is None:
+            self._reserves.give_back_all()  # The pause or the limit is new.
+        self._scheduler.allowance = self._gate.allowance()
+        self._scheduler.is_closed = self._gate.is_closed
+
+    def _settle_with_gate(self, plan: UpdatePlan) -> None:
+        """Spends the tokens of a plan, and asks for more or returns the rest."""
+        gate = self._gate
+        leased = self._consumers.selector.granted_records - plan.granted_before
+        gate.spend(leased)
+        if plan.lacks_allowance:
+            gate.request(self._demand())
+        elif not plan.has_more_work:
+            gate.return_unused()
+        if leased and gate.is_throttling:
+            self._supply.repeat_report()
+
+    def _demand(self) -> int:
+        """Estimates how many more records the present credit could be leased."""
+        scheduler = self._scheduler
+        supply = scheduler.supply.records + scheduler.ready_suspects
+        demand = self._consumers.selector.credit_up_to(supply)
+        if scheduler.targeting.is_in_use:
+            demand += sum(one.records_left for one in self._consumers if one.rotation.has_offer)
+        return demand
 
     def _spare_requeued(self, batch: SettlementBatch, settings: QueueSettings, now: Stamp) -> None:
         """Gives requeued records time to be leased again before a full queue evicts them."""
@@ -269,6 +314,8 @@ class LeasePlanner(LeaderPart):
         suspects = self._scheduler.ready_suspects
         if suspects and not supply.records and not self._consumers.has_pooled:
             supply = supply._replace(records=suspects)  # wakes long polls
+        if self._gate.is_active:
+            supply = supply._replace(records=min(supply.records, self._gate.supply_max))
         awaits_store = self._scheduler.plan.miss is not None
         if self._needed.failure is not None:
             supply = Supply()

@@ -29,6 +29,7 @@ from node.delivery.queue.leader.admission import ConsumerAdmission
 from node.delivery.queue.leader.consumer_table import ConsumerTable
 from node.delivery.queue.leader.context import QueueContext
 from node.delivery.queue.leader.dead_letter_progress import DeadLetterProgress
+from node.delivery.queue.leader.gate import DeliveryGate
 from node.delivery.queue.leader.interruptions import Interruptions
 from node.delivery.queue.leader.lease_expiry import LeaseExpiry
 from node.delivery.queue.leader.lifetime import (
@@ -38,6 +39,7 @@ from node.delivery.queue.leader.lifetime import (
     is_only_partition,
 )
 from node.delivery.queue.leader.planner import LeasePlanner
+from node.delivery.queue.leader.rate_limits import RateLimits
 from node.delivery.queue.leader.registered_pulls import RegisteredPulls
 from node.delivery.queue.leader.reserves import LeaseReserves
 from node.delivery.queue.leader.serving import ConsumerServing
@@ -52,6 +54,7 @@ from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.isolation import SuspectIsolation
 from node.delivery.queue.scheduling.scheduler import LeaseScheduler
+from node.delivery.queue.settings_in_force import SettingsOf
 from node.log.partition_growth.order import GrowthOrder, QueueHold
 from node.log.produce.overflow import Overflow
 from node.partition.commands import Append, Stamp
@@ -64,9 +67,6 @@ from node.store.replica.local import LocalReplica
 from node.v1 import consume_pb2 as pb
 
 _CATCH_UP_UPDATES_MAX = 8
-
-
-SettingsOf = Callable[[str], QueueSettings | None]  # by subscription id; None if it was deleted
 
 
 class DispatcherContext(NamedTuple):
@@ -84,6 +84,8 @@ class DispatcherContext(NamedTuple):
     interruptions: Interruptions
     timeouts: ConsumerTimeouts
     load: LoadMeter
+    rate_limits: RateLimits
+    token_requests: KeyedTasks
 
 
 class UpdateScope(Enum):
@@ -134,11 +136,14 @@ class QueueLeader:
         )
 
         # These follow the queue as a whole.
+        self.gate = DeliveryGate(
+            local, queue.subscription_id, node.rate_limits, node.token_requests, self.wake
+        )
         self.supply = SupplyReporter(context)
         self.activity = ActivityMeter(context)
         self.dead_letters = DeadLetterProgress(context)
         self.idle_mark = QueueIdleMark(local, queue.number)
-        self.lifetime = QueueLifetime(context, self.dead_letters, self.idle_mark)
+        self.lifetime = QueueLifetime(context, self.dead_letters, self.idle_mark, self.gate)
 
         # These manage the sessions and the leases that they hold.
         self.lease_expiry = LeaseExpiry(queue.leases)
@@ -159,7 +164,7 @@ class QueueLeader:
             hold = QueueHold(node.order, local, queue, self.wake)
         on_damage = partial(node.on_damage, local)
         self.planner = LeasePlanner(
-            context, self.supply, hold, on_damage, self.reserves, node.fetches
+            context, self.supply, hold, on_damage, self.reserves, node.fetches, self.gate
         )
         self.registered_pulls = RegisteredPulls(
             context, self.sessions, self.session_updates, self.closings, self.supply, self.settle
@@ -371,11 +376,13 @@ class QueueLeader:
     def may_have_due_times(self) -> bool:
         """False if nothing can become due, which is much cheaper to tell than `next_due_ms`."""
         has_records = self.queue.waiting or self.scheduler.requeue_grace.records
-        return bool(has_records) or self.lease_expiry.next_ms is not None
+        return bool(has_records or self.gate.opens_at_ms) or self.lease_expiry.next_ms is not None
 
     def next_due_ms(self, now: Stamp) -> int | None:
-        """Returns the time until the next record is due or expires, or the next lease ends."""
+        """Returns the time until a record is due or expires, a lease ends, or the gate opens."""
         times = []
+        if self.gate.opens_at_ms:
+            times.append(self.gate.opens_at_ms - now.wall_time_ms)
         if (due_at_ms := self.scheduler.backlog.next_at_ms) is not None:
             times.append(due_at_ms - now.wall_time_ms)
         if self.scheduler.requeue_grace.records:
@@ -483,7 +490,9 @@ class QueueLeader:
         else:  # Without an attached consumer, the scheduler does not count new records.
             backlog = self.queue.backlog_records(self.local.store.machine.stable_offset)
             ready = backlog - self.queue.waiting.records + self.scheduler.backlog.ready.records
-        self.node.load.delivered(self, records, has_backlog=ready > 0)
+        # A rate limit says nothing about how fast the node can deliver.
+        is_limited = self.gate.is_active and self.gate.is_throttling
+        self.node.load.delivered(self, records, has_backlog=ready > 0 and not is_limited)
 
     def update_failed(self, index: int) -> None:
         """Discards an update that was not proposed at `index`. The next update repeats its work."""
@@ -503,6 +512,7 @@ class QueueLeader:
         self.closings.end(error)
         self.dead_letters.end()
         self.reserves.end()
+        self.gate.end()
         self.registered_pulls.end(partial(self.settlements.add, renews=None))
         self.supply.end(refusal)
         for consumer in self.consumers:

@@ -30,8 +30,10 @@ from node.delivery.queue.leader.dispatcher import Dispatcher
 from node.delivery.queue.leader.group_updates import GroupUpdates
 from node.delivery.queue.leader.interruptions import Interruptions
 from node.delivery.queue.leader.leader_link import FindQueue, LeaderLink
-from node.delivery.queue.leader.queue_leader import DispatcherContext, QueueLeader, SettingsOf
+from node.delivery.queue.leader.queue_leader import DispatcherContext, QueueLeader
+from node.delivery.queue.leader.rate_limits import RateLimits
 from node.delivery.queue.scheduling.batch_reader import BatchCache, BatchReader
+from node.delivery.queue.settings_in_force import SettingsOf
 from node.log.partition_growth.order import GrowthOrder
 from node.log.produce.overflow import Overflow
 from node.log.queue_opening import due_opening
@@ -82,6 +84,8 @@ class DispatcherRegistry:
             Interruptions(router),
             self.timeouts,
             router.load,
+            RateLimits(router, settings_of),
+            KeyedTasks(tasks, "ask for tokens"),
         )
         self._batches = BatchCache()
         self._dispatchers: dict[int, Dispatcher] = {}  # by group

@@ -169,6 +169,10 @@ class SupplyReporter(LeaderPart):
         if next_review_s < inf:
             self._timer.start(max(0.001, next_review_s), self.review_soon)
 
+    def repeat_report(self) -> None:
+        """Makes nodes offer the supply again, because credit that they have sent is used up."""
+        self._granted_at_report = self._consumers.selector.granted_records - self._report.records
+
     def update(self, supply: Supply, suspects: int, *, awaits_store: bool = False) -> None:
         """Takes the supply that is left after a round of leasing, and reports a significant change.
 

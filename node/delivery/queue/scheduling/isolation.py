@@ -64,6 +64,10 @@ class SuspectIsolation:
         """Treats all suspects as ordinary records, for as long as this leader lasts."""
         self.waived_below = sys.maxsize
 
+    def forget_stall(self) -> None:
+        """Keeps a time in which nothing may be leased from causing a waiver."""
+        self._stalled_since_ms = 0
+
     def attach(self, consumer: AttachedConsumer) -> None:
         """Keeps a returning consumer isolated if its session holds a suspect."""
         self._search_at_ms = 0

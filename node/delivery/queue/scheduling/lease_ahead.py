@@ -129,7 +129,7 @@ def may_lease_ahead(settings: QueueSettings) -> bool:
     """
     if settings.failed_attempts_max == 1 or settings.single_active_consumer:
         return False
-    if settings.ordered_by_key or settings.tenant_header:
+    if settings.ordered_by_key or settings.tenant_header or settings.rate is not None:
         return False
     if (rules := settings.rules) is None:
         return True

@@ -54,6 +54,7 @@ class LeaseBuilder:
 
     def __post_init__(self) -> None:
         self.count = 0  # leases and failed attempts, up to LEASES_MAX
+        self.withheld = 0  # the capacity that `restrict` has taken away
         self.granted: list[int] = []
         # First offset, priority and expiry of leases at the cursor.
         self.grant_terms: list[int] = []
@@ -76,6 +77,11 @@ class LeaseBuilder:
     def is_open(self) -> bool:
         return self.capacity > 0 and bool(self.consumers) and not self.is_full
 
+    def restrict(self, allowance: int) -> None:
+        """Lowers the capacity to what a pause or a rate limit allows."""
+        self.withheld = max(0, self.capacity - allowance)
+        self.capacity -= self.withheld
+
     def records_max(self, consumer: AttachedConsumer, batch_bytes: int, batch_records: int) -> int:
         """Returns how many records of such a batch the consumer may receive."""
         by_bytes = max(1, consumer.bytes_left * batch_records // max(1, batch_bytes))
@@ -85,7 +91,7 @@ class LeaseBuilder:
         due = rest_of_share if rest_of_share > 0 else self._share
         records = min(consumer.records_left, self.capacity, due)
         if records > 0 and batch_records <= consumer.batch_records_max:
-            records = batch_records
+            records = min(batch_records, self.capacity) if self.withheld else batch_records
         return min(records, by_bytes)
 
     def lease_range(self, first: int, count: int, size_bytes: int, terms: LeaseTerms) -> None:

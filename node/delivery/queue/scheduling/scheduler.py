@@ -94,6 +94,7 @@ class UpdatePlan:
     leased_rows: dict[int, None] = field(default_factory=dict)
     granted_before: int = 0  # the selector's count of granted records when the update began
     capacity: int = 0  # how many more records the queue may have on lease
+    lacks_allowance: bool = False  # it has leased all that a pause or a rate limit allowed
     plain_records: int = 0  # left at the cursor and in no need of classification
     is_partial: bool = False  # the next update may find more records to lease
     has_more_work: bool = False  # another update must follow, even if this one proposes nothing
@@ -139,6 +140,8 @@ class LeaseScheduler:
         self.supply = Supply()
         self.is_classifying_all = False  # until the cursor has reached the end
         self.is_held = False  # nothing is leased until older partitions are finished
+        self.allowance: int | None = None  # the records that the next entry may lease, if limited
+        self.is_closed = False  # consumers are to see an empty queue; see leader/gate.py
         self.wanted: NotCached | None = None
         self.sizes = BatchSizes(reader)
         self._wait = _PriorityWait()
@@ -352,7 +355,8 @@ class LeaseScheduler:
         plan.granted = tuple(leases.granted)
         plan.selected = tuple(leases.selected)
         plan.grant_terms = tuple(leases.grant_terms)
-        plan.capacity = leases.capacity
+        plan.capacity = 0 if self.is_closed else leases.capacity + leases.withheld
+        plan.lacks_allowance = leases.withheld > 0 and leases.capacity <= 0
         self.recalls.leased(leases.priority_min)
         leased = leases.consumers.granted_records - plan.granted_before
         self._promised = max(0, self._promised - leased)
@@ -445,6 +449,8 @@ class LeaseScheduler:
         grants: list[int] = []
         if appends.is_caught_up and not budget.is_exhausted and not self.backlog.has_work:
             leases = self._lease_builder(consumers, index, append.record_count)
+            if self.allowance is not None:
+                leases.restrict(self.allowance)
             proposed.granted_records = proposed.lease(leases, 0, 0)
             budget.spend_ahead(leases.count / _LEASES_PER_TURN)
             for session, lease_ms, _, first, count in zip(*[iter(leases.granted)] * 5, strict=True):
@@ -515,8 +521,12 @@ class LeaseScheduler:
         backlog = self.backlog
         plan = self.plan
         end = self._store.machine.stable_offset
+        if self.allowance is not None:
+            leases.restrict(self.allowance)
         if queue.waiting:
             self._drop_expired(settings)
+        if self.is_closed:
+            self.isolation.forget_stall()
         # A single active consumer expects its predecessor's records before newer ones.
         if self.isolation.begin_update(backlog, now_ms) or settings.single_active_consumer:
             self.isolation.lease(backlog, leases, self._reader, self.groups, now_ms)

@@ -31,6 +31,7 @@ from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.leader.registered_pulls import COLLECT_S, PullConsumer
 from node.delivery.queue.leader.registry import DispatcherRegistry
 from node.delivery.queue.leader.settle_calls import add_extension, release_request
+from node.delivery.queue.pauses import QueuePauses
 from node.delivery.queue.receipts import receipts_of
 from node.delivery.queue.scheduling.attached import OPENING, limits_of
 from node.delivery.queue.session.long_poll import LongPoll
@@ -66,6 +67,7 @@ _PATIENCE_S = 1.0  # for partitions without a leader; elections take less time
 _LATE_S = 0.25  # A leader's response may arrive this long after its wait has ended.
 _PAUSE_S = 0.05
 _GRANT_S = 1.0  # for ready records to be leased to this pull or to another consumer
+_LIMITED_GRANT_S = 0.5  # A rate limit can use up this time, and delay every empty response.
 
 
 @dataclass(slots=True)
@@ -107,6 +109,7 @@ class PullService:
     pools: DemandPools
     tasks: TaskGroup
     draining: asyncio.Event  # It is set when the node begins to stop.
+    pauses: QueuePauses
 
     def __post_init__(self) -> None:
         self._polls: dict[LongPoll, None] = {}
@@ -126,10 +129,22 @@ class PullService:
     ) -> own.PullPartitionResponse:
         """Pulls from one partition, for a caller that does not repeat the request."""
         try:
-            return await self.router.ask(group_id, self._pull, request, deadline)
+            leased = await self.router.ask(group_id, self._pull, request, deadline)
         except (asyncio.CancelledError, RequestRefused):
             self._start_release(group_id, request.consumer)
             raise
+        if request.consumer.subscription_id in self.pauses.unrestricted:
+            return leased
+        return self._unless_paused(group_id, request, leased)
+
+    def _unless_paused(
+        self, group_id: int, request: own.PullPartitionRequest, leased: own.PullPartitionResponse
+    ) -> own.PullPartitionResponse:
+        """Releases the records of a pull that a pause has overtaken."""
+        if leased.deliveries and self.pauses.is_paused(request.consumer.subscription_id):
+            self._start_release(group_id, request.consumer)
+            return own.PullPartitionResponse()
+        return leased
 
     async def take_over(
         self, group_id: int, request: own.PullLookRequest, deadline: Deadline
@@ -254,6 +269,8 @@ class PullService:
     ) -> own.PullPartitionResponse:
         group_id = search.leasing_group_id = search.topic.group_ids[partition]
         leased = await self.router.ask(group_id, self._pull, request, search.deadline)
+        if request.consumer.subscription_id not in self.pauses.unrestricted:
+            leased = self._unless_paused(group_id, request, leased)
         if not leased.deliveries:
             search.leasing_group_id = 0
         return leased
@@ -442,7 +459,7 @@ class PullService:
         answer = own.PullPartitionResponse()
         try:
             if served:
-                await _await_grants(consumer)
+                await _await_grants(leader, consumer)
             else:
                 await _obtain_leases(leader, consumer, request, is_repeat=is_repeat)
             attached = AttachedPartition(leader, consumer, self.router.repair)
@@ -581,18 +598,28 @@ async def _obtain_leases(
         await leader.settle(own.SettleRequest())
     if not consumer.unsent:
         consumer.allow(own.Allow(records=request.records_max, bytes=request.bytes_max))
-        await _await_grants(consumer)
+        await _await_grants(leader, consumer)
     elif request.restart_leases:
         await _extend(leader, consumer.unsent, request.consumer.lease_ms)
 
 
 async def _may_find_records(leader: QueueLeader, request: own.PullPartitionRequest) -> bool:
     """Returns whether a new pull is worth a session, which costs log entries."""
+    if leader.gate.is_active and _must_not_wait(leader, request):
+        return False
     if request.is_direct:
         await _refresh_supply(leader)
         leader.planner.check_store()
         return _has_records(leader)
     return not (leader.admission.choose_active() or (request.is_offered and leader.supply.is_taken))
+
+
+def _must_not_wait(leader: QueueLeader, request: own.PullPartitionRequest) -> bool:
+    """Returns whether the gate is closed, or enough other pulls wait for the rate limit."""
+    gate = leader.gate
+    gate.refresh()
+    is_crowded = gate.is_throttling and leader.supply.current.records > 0 and leader.supply.is_taken
+    return gate.is_closed or (is_crowded and not request.consumer.selector)
 
 
 def _has_records(leader: QueueLeader) -> bool:
@@ -648,7 +675,7 @@ async def _refresh_supply(leader: QueueLeader) -> None:
                         break
 
 
-async def _await_grants(consumer: PullConsumer) -> None:
+async def _await_grants(leader: QueueLeader, consumer: PullConsumer) -> None:
     """Returns when the consumer's leases are committed, or the leader has nothing for it."""
 
     def is_answered() -> bool:
@@ -657,7 +684,8 @@ async def _await_grants(consumer: PullConsumer) -> None:
         # It may have been granted records of an Append that stored nothing.
         return not (consumer.has_credit or consumer.is_in_flight)
 
-    await wait_until(is_answered, consumer.changed, _GRANT_S)
+    timeout_s = _LIMITED_GRANT_S if leader.gate.is_active else _GRANT_S
+    await wait_until(is_answered, consumer.changed, timeout_s)
     consumer.allow(own.Allow())
     while (consumer.is_in_flight or consumer.phase is OPENING) and not consumer.detached:
         consumer.changed.clear()

@@ -17,11 +17,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, auto
+from functools import partial
 from typing import NamedTuple
 
 from cluster.api import Leadership
 from cluster.buffers import Buffer
-from cluster.pump import Wait
+from cluster.pump import Wait, wait_for
 from cluster.tasks import TaskGroup
 from node.base.background.timing import wait_until
 from node.base.background.weak import ignore
@@ -37,6 +38,7 @@ from node.delivery.queue.session.served_partition import ServedPartition
 from node.delivery.queue.session.session_services import SessionServices
 from node.delivery.queue.session.settlement_sender import SettlementSender
 from node.delivery.queue.session.window import CreditWindow
+from node.delivery.queue.session.withheld import WithheldDeliveries
 from node.store.metadata.topics.model import Topic
 from node.v1 import consume_pb2 as own
 from node.v1 import wire_pb2 as wire
@@ -137,6 +139,9 @@ class QueueSession:
             link_of=self._link_of,
             answered=self._answered,
         )
+        self._subscription_id = consumer.subscription_id
+        self._unrestricted = node.pauses.unrestricted
+        self.withheld = WithheldDeliveries(node.pauses, self._subscription_id, self.settlements)
         self.heartbeats = SessionHeartbeats(
             node.router, node.settling, consumer, self._partitions, self._links, is_shared
         )
@@ -334,6 +339,8 @@ class QueueSession:
             self._answered.set()
         match kind:
             case "delivery":
+                if self._subscription_id not in self._unrestricted and not self.withheld.admit():
+                    return partial(self._withhold, link, response, event)
                 served.lease_id = event.lease_id
                 return self._callbacks.deliver(event, large_batch)
             case "state":
@@ -352,6 +359,19 @@ class QueueSession:
             case "detached":
                 self._detached(served, RequestRefused.from_error(event.error))
         return None
+
+    async def _withhold(
+        self, link: NodeLink, response: LinkResponse, delivery: wire.Delivery
+    ) -> None:
+        """Gives back a delivery of a paused queue, unless the pause is just ending."""
+        if await self.withheld.is_resumed_soon():
+            await wait_for(self._handle_response(link, response))
+            return
+        served = self._partitions[delivery.partition]
+        # Otherwise the next leader sends the lease again.
+        if served.leadership is not None and served.leadership[0] == link.node_id:
+            served.lease_id = delivery.lease_id
+            self.withheld.give_back(delivery)
 
     def _detached(self, served: ServedPartition, refused: RequestRefused) -> None:
         """Ends the session or attaches again, depending on why a leader has dropped it."""

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from node.delivery.liveness.heartbeats import NodeHeartbeats
+from node.delivery.queue.pauses import QueuePauses
 from node.delivery.queue.session.node_link import LinkStream
 from node.delivery.queue.session.settlements import SettlementForwarder
 from node.delivery.queue.session.supply_feed import DemandPools
@@ -22,3 +23,4 @@ class SessionServices(NamedTuple):
     draining: asyncio.Event  # It is set when the node begins to stop.
     heartbeats: NodeHeartbeats
     pools: DemandPools
+    pauses: QueuePauses
