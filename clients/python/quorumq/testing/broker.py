@@ -55,11 +55,11 @@ class MemoryBroker:
     `purge`, `cancel_records`, `list_sessions`, `list_leases`, `list_transactions`,
     `describe_transaction` and `abort_transaction`.
 
-    Everything else raises FeatureNotEnabled. That includes compaction, adding partitions, the
-    selector of a consumer or a pull, and the queue settings `filter`, `selector`, `message_groups`,
-    `tenant_header`, `single_active_consumer`, `leased_records_max`, `dead_letter_expired`,
-    `idle_expiry_ms`, `accept_late_acks`, `count_every_delivery`, `lease_total_ms_max`, `paused`,
-    `paused_until_ms`, `rate_limit` and `rate_period_ms`.
+    Everything else raises FeatureNotEnabled. That includes compaction, protection, adding
+    partitions, the selector of a consumer or a pull, and the queue settings `filter`, `selector`,
+    `message_groups`, `tenant_header`, `single_active_consumer`, `leased_records_max`,
+    `dead_letter_expired`, `idle_expiry_ms`, `accept_late_acks`, `count_every_delivery`,
+    `lease_total_ms_max`, `paused`, `paused_until_ms`, `rate_limit` and `rate_period_ms`.
 
     Create it while the event loop is running.
     """

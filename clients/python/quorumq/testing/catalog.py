@@ -82,6 +82,9 @@ class MemoryCatalog:
         if config.compaction:
             message = "MemoryBroker does not compact topics; use `quorumq dev` to try compaction"
             raise BrokerRefusal("FEATURE_NOT_ENABLED", message)
+        if config.protected:
+            message = "MemoryBroker does not protect topics; use `quorumq dev` to try protection"
+            raise BrokerRefusal("FEATURE_NOT_ENABLED", message)
         info = pb.TopicInfo(
             name=full_name(request.name),
             topic_id=f"topic-{self._clock.new_id()}",
