@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from cluster import features
-from cluster.api import ControllerUnavailable, RandomSource
+from cluster.api import ControllerUnavailable, NotLeader, RandomSource
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.messaging.transactions.driver import CoordinatorDriver
@@ -96,6 +96,8 @@ class Coordinators:
                 break
             elif not deadline.left_s():
                 raise LeaderNotReady(_waiting_reason(reply.transaction))
+            elif self.router.led_here(local.group_id) is not local:
+                raise NotLeader("leadership was lost")  # Each `ending` would fail at once.
             elif ending is None or ending.done():
                 await asyncio.sleep(_POLL_S)
             else:
