@@ -103,22 +103,11 @@ class MqttClient:
 
     async def open(self, request: ConnectRequest) -> None:
         parts = self._parts
-        access = self._access
-        will = request.will
-        lose = self._receiver.lose
-        principal = access.context.principal
-        self._claim = await parts.owners.claim(
-            access.namespace,
-            self.client_id,
-            lambda loss: lose(_refusal(loss)),
-            clean_start=request.clean_start,
-            will=stored_will(will.message, will.ttl_ms, authorship_of(principal)) if will else b"",
-            will_delay_ms=min(self._will_delay_s, self.expiry_s) * 1000,
-            owner=_owner(principal),
-        )
+        self._claim = await self._claim_id(request)
         self._subscriptions = self._new_subscriptions()
         try:
-            await self._open_session(request.clean_start)
+            if not request.is_anonymous:
+                await self._open_session(request.clean_start)
             self.check_held()
         except BaseException:
             # A task of its own closes what was opened, because this one may have been cancelled.
@@ -133,6 +122,27 @@ class MqttClient:
         self._counts.clients += 1
         if self._session is not None:
             self._counts.persistent_clients += 1
+
+    async def _claim_id(self, request: ConnectRequest) -> Claim:
+        owners = self._parts.owners
+        lose = self._receiver.lose
+
+        def on_lost(loss: Loss) -> None:
+            lose(_refusal(loss))
+
+        if request.is_anonymous:
+            return await owners.hold(self.client_id, on_lost)
+        will = request.will
+        principal = self._access.context.principal
+        return await owners.claim(
+            self._access.namespace,
+            self.client_id,
+            on_lost,
+            clean_start=request.clean_start,
+            will=stored_will(will.message, will.ttl_ms, authorship_of(principal)) if will else b"",
+            will_delay_ms=min(self._will_delay_s, self.expiry_s) * 1000,
+            owner=_owner(principal),
+        )
 
     async def _open_session(self, clean_start: bool) -> None:
         parts = self._parts

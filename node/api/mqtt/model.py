@@ -35,6 +35,12 @@ class ConnectRequest(NamedTuple):
     expiry_s: int = 0  # With 0, the session ends with its connection.
     receive_max: int = 65_535  # This bounds the unacknowledged deliveries.
     will: Will | None = None
+    is_id_secret: bool = False  # The broker has generated the client id, and does not tell it.
+
+    @property
+    def is_anonymous(self) -> bool:
+        """Whether nothing outlasts the connection, and no other client can take it over."""
+        return self.is_id_secret and self.will is None and not self.expiry_s
 
 
 class SubscribeRequest(NamedTuple):

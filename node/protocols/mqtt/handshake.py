@@ -44,6 +44,7 @@ def request_of(packet: Connect, level: int, random_bytes: Callable[[int], bytes]
         properties.get(Property.SESSION_EXPIRY, default_expiry_s),
         properties.get(Property.RECEIVE_MAXIMUM, 65_535),
         will,
+        is_id_secret=not (packet.client_id or is_v5),
     )
 
 

@@ -344,3 +344,23 @@ async def test_a_ping_overtakes_waiting_packets_in_a_websocket_but_its_end_does_
     assert await watcher.payloads(3) == [b"1", b"2", b"3"]
     assert (await browser.events.get()).code == 1000
     await server.close()
+
+
+@pytest.mark.longer
+@with_mqtt(nodes=3)
+async def test_a_client_without_an_id_stays_connected_until_its_node_is_cut_off(cluster):
+    subscriber = await cluster.connect("", 1, version=4)
+    await subscriber.subscribe("t", 1)
+    await asyncio.sleep(40)
+    await (await cluster.connect("", 2, version=4)).publish("t", b"reading")
+    assert await subscriber.payloads(1) == [b"reading"]
+    cluster.network.isolate(1, cluster.nodes)
+    await asyncio.sleep(6.5)
+    assert subscriber.is_closed
+
+
+@with_mqtt
+async def test_a_client_that_was_told_its_id_can_take_over_with_it(cluster):
+    first = await cluster.connect("")
+    await cluster.connect(first.connack.properties["assigned_client_id"])
+    assert await first.closing() == 0x8E

@@ -82,6 +82,7 @@ class Claim:
     epoch: int = 0
     has_will: bool = True  # Once this is cleared, no release publishes the will.
     loss: Loss = Loss.CUT_OFF  # This is the reason once it is not held.
+    is_local: bool = False  # The coordinator never learns of it; see `NodeLease.hold`.
     _state: _State = _State.UNSENT
 
     @property
@@ -103,7 +104,7 @@ class Claim:
                 will_delay_ms=delay_ms,
                 is_abandoned=is_abandoned,
             )
-            self.lease.forget(change, was_sent=state is not _State.UNSENT)
+            self.lease.forget(change, was_sent=not (self.is_local or state is _State.UNSENT))
 
     def _lose(self, loss: Loss) -> None:
         self._state = _State.LOST
@@ -186,6 +187,16 @@ class NodeLease:
             del self._grants[serial]
             if claim._state is not _State.HELD:
                 claim.release(with_will=False)
+        return claim
+
+    async def hold(self, on_lost: Callable[[Loss], None]) -> Claim:
+        """Returns a claim that only ends with the lease, and writes nothing. Raises LeaseEnded."""
+        await self._has_begun.wait()
+        if self.has_ended:
+            raise LeaseEnded
+        self._serial += 1
+        claim = Claim(self, self._serial, on_lost, 0, is_local=True, _state=_State.HELD)
+        self._claims[claim.serial] = claim
         return claim
 
     def forget(self, release: pb.MqttClaimChange, *, was_sent: bool) -> None:

@@ -11,7 +11,7 @@ client's *will* is the message to publish when its connection is lost.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 
 from cluster.api import Cluster
@@ -96,7 +96,6 @@ class SessionOwners:
         key = f"{namespace}/{client_id}"
 
         async def attempt() -> Claim:
-            topic = self._placement.known or await self._creations.ask(None)
             change = pb.MqttClaimChange(
                 key=key,
                 clean_start=clean_start,
@@ -104,19 +103,21 @@ class SessionOwners:
                 will_delay_ms=will_delay_ms,
                 owner=owner,
             )
-            return await self._ensure_lease(group_among(topic.group_ids, key)).claim(
-                change, on_lost
-            )
+            lease = await self._lease_for(key)
+            return await lease.claim(change, on_lost)
 
-        try:
-            async with asyncio.timeout(CLAIM_S):
-                return await retry(attempt, on=LeaseEnded)
-        except TimeoutError:
-            raise RequestRefused(
-                "NO_LEADER", "the client id could not be claimed in time"
-            ) from None
-        except TaskGroupClosing:
-            raise RequestRefused("NODE_DRAINING", "the node is stopping") from None
+        return await _claim_in_time(attempt)
+
+    async def hold(self, client_id: str, on_lost: Callable[[Loss], None]) -> Claim:
+        """Works like `claim` for a client id that no other connection can ask for, but writes
+        nothing. The connection still ends if this node is cut off."""
+
+        async def attempt() -> Claim:
+            valid = (lease for lease in self._leases.values() if lease.is_valid)
+            lease = next(valid, None) or await self._lease_for(client_id)
+            return await lease.hold(on_lost)
+
+        return await _claim_in_time(attempt)
 
     async def stop(self, *, within_s: float) -> None:
         """Waits for the releases, so that the clients need not wait for this node's leases."""
@@ -126,7 +127,9 @@ class SessionOwners:
 
         await poll_until(is_done, QUICK_RETRY_S, Deadline(within_s))
 
-    def _ensure_lease(self, group_id: int) -> NodeLease:
+    async def _lease_for(self, key: str) -> NodeLease:
+        topic = self._placement.known or await self._creations.ask(None)
+        group_id = group_among(topic.group_ids, key)
         lease = self._leases.get(group_id)
         if lease is None or lease.has_ended:
             lease = self._leases[group_id] = NodeLease(
@@ -182,3 +185,14 @@ class SessionOwners:
         self._tasks.start(term.run(), name="mqtt coordinator")
         self._terms[local.group_id] = term
         return term
+
+
+async def _claim_in_time(attempt: Callable[[], Awaitable[Claim]]) -> Claim:
+    """Repeats the attempt whenever its lease ends. Raises RequestRefused."""
+    try:
+        async with asyncio.timeout(CLAIM_S):
+            return await retry(attempt, on=LeaseEnded)
+    except TimeoutError:
+        raise RequestRefused("NO_LEADER", "the client id could not be claimed in time") from None
+    except TaskGroupClosing:
+        raise RequestRefused("NODE_DRAINING", "the node is stopping") from None
