@@ -283,13 +283,14 @@ class Group:
         """Waits until everything committed or deferred before this call is applied locally, which
         makes a subsequent read linearizable. Returns the read index. Raises NotLeader."""
         deferred = self.propose_deferred()
-        index = await self._confirm_read()
+        index = await self.confirm_read()
         if all(result.done() for result in deferred):
             return self.applied_index if deferred else index
         await asyncio.wait(deferred)
-        return await self._confirm_read()
+        return await self.confirm_read()
 
-    async def _confirm_read(self) -> int:
+    async def confirm_read(self) -> int:
+        """Works like `read_index`, but neither hurries nor awaits what is deferred."""
         if self.failure is not None:
             raise NotLeader(f"the replica stopped: {self.failure}")
         future: asyncio.Future[int] = asyncio.get_running_loop().create_future()

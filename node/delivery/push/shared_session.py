@@ -126,7 +126,19 @@ class SharedSession:
 
     async def _close_after(self, until_unused: Callable[[], Awaitable[None]]) -> None:
         await until_unused()
-        await self.session.close()
+        if not self._outcome.done():
+            await self.session.close()
+            self._finish(None)
+
+    @property
+    def is_vacant(self) -> bool:
+        """Whether the session runs, and every leader has reported it without leases or credit."""
+        if self._outcome.done() or self._window:
+            return False
+        return all(self.session.is_quiet(one, held=0) for one in self.session.partitions)
+
+    def hand_over(self) -> None:
+        """Ends `run` without closing the session, which another SharedSession continues."""
         self._finish(None)
 
     def _finish(self, refused: RequestRefused | None) -> None:

@@ -73,6 +73,9 @@ class ReplicatedSources:
     Leaders give message groups and takeovers to sessions, so such a consumer has its own source.
     Consumers share one until a leader reports the first group of their queue. `new_consumer`
     finds the queue's topic, and describes a new session to its leaders.
+
+    A client that waits for each reply with a new selector would open and close a session each time.
+    The log does not store selectors, so a new source continues the session of an idle one.
     """
 
     node: SessionServices
@@ -85,6 +88,7 @@ class ReplicatedSources:
     def __post_init__(self) -> None:
         self._sources: dict[str, dict[ConsumerKind, list[ReplicatedSource]]] = {}  # by subscription
         self._ungrouped: dict[ReplicatedSource, UngroupedConsumers] = {}
+        self._sessions: dict[ReplicatedSource, SharedSession] = {}  # those that are running
         self._grouped: set[str] = set()  # subscriptions with sources and message groups
 
     def of(
@@ -158,23 +162,43 @@ class ReplicatedSources:
         source = ReplicatedSource(
             names, settings, count_ready, self.wall_ms, kind.priority, is_private
         )
-        self.tasks.start(self._run(source, kind), name=f"shared session {subscription_id}")
         self._sources.setdefault(subscription_id, {}).setdefault(kind, []).append(source)
+        running = self._run(source, kind, self._take_idle_session(kind))
+        self.tasks.start(running, name=f"shared session {subscription_id}")
         return source
+
+    def _take_idle_session(self, wanted: ConsumerKind) -> str:
+        """Retires an idle source that differs only in its selector, and returns the id of its
+        session, which stays open. Returns "" if there is none."""
+        # In the other roles, a session's age decides which consumer is active.
+        if not wanted.selector or wanted.role not in (SessionRole.UNGROUPED, SessionRole.PRIVATE):
+            return ""
+        for kind, sources in self._sources[wanted.subscription_id].items():
+            if not kind.selector or (kind.role, kind.priority) != (wanted.role, wanted.priority):
+                continue
+            for source in sources:
+                shared = self._sessions.get(source)
+                if shared is not None and source.is_idle and shared.is_vacant:
+                    self._retire(source, kind, _closed())
+                    shared.hand_over()
+                    return shared.consumer.session_id
+        return ""
 
     async def quiesce(self, subscription_id: str) -> None:
         kinds = self._sources.get(subscription_id, {}).values()
         for source in [one for sources in kinds for one in sources]:
             await source.quiesce()
 
-    async def _run(self, source: ReplicatedSource, kind: ConsumerKind) -> None:
-        """Opens one session after another for the source, until it is idle or has failed."""
+    async def _run(self, source: ReplicatedSource, kind: ConsumerKind, session_id: str) -> None:
+        """Opens one session after another for the source, until it is idle or has failed. The first
+        one has `session_id`, unless that is empty."""
         why = RequestRefused("NODE_DRAINING", "the node is shutting down")
         try:
             while source.failure is None:
-                if (refused := await self._run_session(source, kind)) is not None:
+                if (refused := await self._run_session(source, kind, session_id)) is not None:
                     why = refused
                     break
+                session_id = ""
                 await asyncio.sleep(RETRY_S)
                 if source.is_idle:
                     break
@@ -182,13 +206,14 @@ class ReplicatedSources:
             self._retire(source, kind, why)
 
     async def _run_session(
-        self, source: ReplicatedSource, kind: ConsumerKind
+        self, source: ReplicatedSource, kind: ConsumerKind, session_id: str
     ) -> RequestRefused | None:
         """Runs one session to its end. Returns an error if no other can be opened."""
         try:
             topic, consumer = await self.new_consumer(source.names, kind)
         except RequestRefused as refused:
             return None if refused.error.retriable else refused
+        consumer.session_id = session_id or consumer.session_id
         with self.node.pools.join(topic, kind.subscription_id, range(topic.partitions)) as pool:
             shared = SharedSession(
                 node=self.node,
@@ -201,9 +226,11 @@ class ReplicatedSources:
                 settings=source.settings,
             )
             source.use_session(shared)
+            self._sessions[source] = shared
             try:
                 lost = await shared.run(partial(self._retire_when_unused, source, kind))
             finally:
+                del self._sessions[source]
                 source.use_session(None)
         if lost is None:
             return None
@@ -219,7 +246,7 @@ class ReplicatedSources:
 
     async def _retire_when_unused(self, source: ReplicatedSource, kind: ConsumerKind) -> None:
         await source.until_unused()
-        self._retire(source, kind, RequestRefused("SESSION_EXPIRED", "the session is closed"))
+        self._retire(source, kind, _closed())
 
     def _retire(self, source: ReplicatedSource, kind: ConsumerKind, why: RequestRefused) -> None:
         if source.failure is None:
@@ -232,3 +259,7 @@ class ReplicatedSources:
                 del self._sources[kind.subscription_id]
                 self._grouped.discard(kind.subscription_id)
             source.fail(why)
+
+
+def _closed() -> RequestRefused:
+    return RequestRefused("SESSION_EXPIRED", "the session is closed")

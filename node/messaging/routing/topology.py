@@ -92,6 +92,12 @@ class RoutingTopology:
             _refuse_reserved(wanted.name)
             return r.PutExchange(exchange=wanted)
 
+        # The barrier covers every deletion of an exchange, except an automatic one.
+        if not wanted.is_auto_delete and self._barrier.is_current():
+            with suppress(RequestRefused):  # Only the current catalog may refuse it.
+                if make() is None:
+                    await self._barrier.spread()
+                    return False
         return await self._change(make, deadline) > 0
 
     async def set_arguments(self, seen: StoredExchange, text: str, deadline: Deadline) -> bool:
@@ -278,10 +284,14 @@ class RoutingTopology:
             self._existing(row.namespace, row.destination)
         elif (queue := self._queues.get(row.queue_key)) is not None:
             return replace(row, subscription_id=queue.subscription_id)
-        elif not self.is_exclusive(row.queue_key):
+        elif not self._has_exclusive_object(row.queue_key):
             text = f"no queue '{row.destination}' in namespace '{row.namespace}'"
             raise RequestRefused("SUBSCRIPTION_NOT_FOUND", text)
         return row
+
+    def _has_exclusive_object(self, key: str) -> bool:
+        target = self._transient.get(key)
+        return target is not None and self._transient.is_recorded(target)
 
     def _existing(self, namespace: str, name: str) -> StoredExchange:
         if (row := self._catalog.exchange(namespace, name)) is None:

@@ -88,7 +88,7 @@ async def test_a_consumer_for_which_nothing_is_ready_opens_in_a_few_round_trips(
 async def test_the_wait_is_bounded_and_holds_up_no_other_command(cluster):
     client = await cluster.connect()
     assert await receive_at_once(client) is None
-    with patch.object(QueueViews, "_leader", lambda *_: asyncio.Future()):
+    with patch.object(QueueViews, "_leader", lambda *_, **__: asyncio.Future()):
         opening = asyncio.ensure_future(opening_s(client))
         await asyncio.sleep(0.3)
         await client.sync()

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from node.base.background.timing import Timer
+from node.base.background.weak import weakly
 from node.base.rpc.errors import RequestRefused
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
 from node.delivery.queue.leader.lifetime import QueueLifetime, abandoned
@@ -15,6 +17,9 @@ from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.partition.queues.rows import SessionPresence
 
 _ONE_CONSUMER = SessionPresence(1, is_exclusive=False)
+# Some clients open a consumer for each message, so a departure is recorded only if it lasts.
+_DEPARTURE_S = 0.25
+_TIMER_S_MIN = 0.001
 
 
 class ConsumerAdmission(LeaderPart):
@@ -23,6 +28,7 @@ class ConsumerAdmission(LeaderPart):
     def __init__(self, context: QueueContext, lifetime: QueueLifetime) -> None:
         super().__init__(context)
         self._lifetime = lifetime
+        self._departure_timer = Timer()
 
     def admit(self, consumer: AttachedConsumer) -> RequestRefused | None:
         """Counts the consumer as a use of the queue. Returns an error if it cannot be attached."""
@@ -50,7 +56,25 @@ class ConsumerAdmission(LeaderPart):
         if is_admitted:
             consumer.set_weight(presence.consumers)
             self._consumers.selector.update(consumer)
+            self._postpone_departure(consumer.session.session_id)
         return is_admitted
+
+    def _postpone_departure(self, session_id: str) -> None:
+        """Does nothing if the next leader would choose a consumer or keep the queue by the log."""
+        settings = self._settings()
+        rules = settings.rules
+        can_expire = rules is not None and (rules.auto_delete or rules.idle_expiry_ms is not None)
+        if can_expire or settings.single_active_consumer:
+            return
+        self._consumers.presence.postpone_departure(session_id, _DEPARTURE_S)
+        self._departure_timer.start(_DEPARTURE_S, weakly(self._record_departures))
+
+    def _record_departures(self) -> None:
+        presence = self._consumers.presence
+        if (wait_s := presence.release_postponed()) is not None:
+            self._departure_timer.start(max(wait_s, _TIMER_S_MIN), weakly(self._record_departures))
+        if presence.unrecorded():
+            self._wake()
 
     def confirm_presence(self, session_id: str, confirm: Callable[[], None]) -> None:
         """Calls `confirm`. A consumer that keeps others out waits until its presence is in the

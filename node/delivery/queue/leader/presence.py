@@ -47,6 +47,7 @@ class ConsumerPresence:
         }
         self._takeovers = {key: None for key in self._shared if key.startswith(TAKEOVER_PREFIX)}
         self._unrecorded: dict[str, None] = {}  # sessions whose last report is not in the log yet
+        self._postponed: dict[str, float] = {}  # the loop time from which such a report is recorded
         self._exclusive_until = 0.0  # the loop time until which exclusive use outlasts its session
         self._on_recorded: dict[str, Callable[[], None]] = {}
         exclusive_ids = (
@@ -129,12 +130,30 @@ class ConsumerPresence:
         if session_id.startswith(TAKEOVER_PREFIX):
             self._takeovers[session_id] = None
         self._unrecorded[session_id] = None
+        self._postponed.pop(session_id, None)
         self._on_recorded.pop(session_id, None)
         if is_admitted and (_has_exclusive_consumer(presence) or self._exclusive_id == session_id):
             # The session has gained, kept or given up exclusive use.
             self._exclusive_id = session_id if _has_exclusive_consumer(presence) else ""
             self._exclusive_until = 0.0
         return is_admitted
+
+    def postpone_departure(self, session_id: str, delay_s: float) -> None:
+        """Keeps the session's last report out of the log for a while, if it only says that ordinary
+        consumers have left.
+
+        A consumer that comes in their place then needs no entry either. Meanwhile the log counts
+        too many consumers, never too few.
+        """
+        if session_id not in self._takeovers:
+            self._postponed[session_id] = asyncio.get_running_loop().time() + delay_s
+
+    def release_postponed(self) -> float | None:
+        """Lets the next entry record the reports that are due. Returns the seconds until the next
+        one is, or None if no report is postponed."""
+        now = asyncio.get_running_loop().time()
+        self._postponed = {key: due_at for key, due_at in self._postponed.items() if due_at > now}
+        return min(self._postponed.values()) - now if self._postponed else None
 
     def when_recorded(self, session_id: str, callback: Callable[[], None]) -> None:
         """Calls back once the session's last report is durable, unless another one follows."""
@@ -165,9 +184,16 @@ class ConsumerPresence:
                 continue  # Its session is being opened.
             if number is None or presence is None or self._queue.presence.get(number) == presence:
                 del self._unrecorded[session_id]
-            else:
+            elif not (session_id in self._postponed and self._is_departure(number, presence)):
                 column += (number, presence.consumers, int(presence.is_exclusive))
         return tuple(column)
+
+    def _is_departure(self, number: int, reported: SessionPresence) -> bool:
+        """Returns whether a report differs from the log only by having fewer ordinary consumers."""
+        recorded = self._queue.presence.get(number)
+        if recorded is None or recorded.is_exclusive or reported.is_exclusive:
+            return False
+        return reported.consumers < recorded.consumers
 
     def _counts(self, without: str = "") -> Iterator[int]:
         """Yields the number of consumers of each session, except the one with this id."""

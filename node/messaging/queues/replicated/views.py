@@ -79,15 +79,23 @@ class QueueViews:
         self.finish = self.router.offer("queue.finish", self._count_before_deletion)
         self.purge = self.router.offer("queue.purge", self._purge, changes=True)
 
-    async def _leader(self, local: LocalReplica, subscription_id: str) -> QueueLeader:
+    async def _leader(
+        self, local: LocalReplica, subscription_id: str, *, is_declaration: bool = False
+    ) -> QueueLeader:
         """Returns the queue's leader once its counts are current. It first opens a new queue, and
-        deletes an abandoned one. Raises RequestRefused."""
+        deletes an abandoned one. Raises RequestRefused.
+
+        A declaration reports the ready messages and the consumers. It therefore does not wait for
+        deferred acknowledgements, and needs no update if the queue is drained.
+        """
         require_writable(self.router.catalog, local.topic)
-        if (opening := due_opening(self.router.catalog, local)) is None:
-            await local.group.read_index()
-        else:
+        if (opening := due_opening(self.router.catalog, local)) is not None:
             local.moves_back()
             await propose(local, opening)
+        elif is_declaration:
+            await local.raft.confirm_read()
+        else:
+            await local.group.read_index()
         try:
             leader = self.dispatchers.queue_leader(local.group_id, subscription_id)
         except RequestRefused as refused:
@@ -95,7 +103,8 @@ class QueueViews:
                 raise
             # The queue or the partition is new. AMQP has no error that a client would retry.
             raise LeaderNotReady(refused.error.message) from None
-        await wait_at_most(_CATCH_UP_TIMEOUT_S, leader.catch_up())
+        if not (is_declaration and _is_drained(leader)):
+            await wait_at_most(_CATCH_UP_TIMEOUT_S, leader.catch_up())
         if not leader.lifetime.abandon_if_due() and leader.lifetime.usage == Usage.UNUSED:
             await _route_dead_letters(leader)
         # The leader may have changed during these waits.
@@ -121,7 +130,8 @@ class QueueViews:
             find = self.dispatchers.queue_leader
             queue, _ = view_queue(catalog, find, local, request.subscription_id)
             return stored_counts(local, queue)
-        leader = await self._leader(local, request.subscription_id)
+        is_declaration = request.is_declaration
+        leader = await self._leader(local, request.subscription_id, is_declaration=is_declaration)
         if request.session_id:
             return await _counts_of_session(leader, request.session_id)
         if request.is_poll:
@@ -190,6 +200,13 @@ class QueueViews:
             event = target.idle_expiry(expiry.value)
         async with self.events.deleting(target, event):
             await self.declarations.delete(queue, BrokerCall())
+
+
+def _is_drained(leader: QueueLeader) -> bool:
+    """Returns whether no record waits, and neither time nor a closing session will return one."""
+    if leader.has_backlog or leader.may_have_due_times or leader.closings.pending:
+        return False
+    return leader.scheduler.is_caught_up
 
 
 async def _counts(
