@@ -22,6 +22,7 @@ from node.store.metadata.policies.queue_types import (
 from node.store.metadata.policies.queue_types import skipped_kinds as skipped_kinds
 from node.store.metadata.policies.subjects import queue_kind as queue_kind
 from node.store.metadata.routing.model import BINDINGS_PER_COMMAND_MAX as BINDINGS_PER_COMMAND_MAX
+from node.store.metadata.topics.delivery_controls import with_kept_controls as with_kept_controls
 from node.store.metadata.topics.queue_settings import refuse_other_config as refuse_other_config
 from node.store.metadata.topics.subscription_settings import (
     RETRY_DELAY_MS_MAX as RETRY_DELAY_MS_MAX,

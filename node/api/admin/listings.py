@@ -137,7 +137,8 @@ class AdminListings:
             listed = [Ranked(topic.name, row.name) for topic, row in chosen]
             chosen = await self._ranking.page(request, listed, select_ranked, call)
             token = ""
+        now_ms = self._ranking.wall_ms()
         return pb.ListSubscriptionsResponse(
-            subscriptions=[subscription_info(topic, row) for topic, row in chosen],
+            subscriptions=[subscription_info(catalog, topic, row, now_ms) for topic, row in chosen],
             next_page_token=token,
         )

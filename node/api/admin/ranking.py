@@ -37,6 +37,7 @@ class Ranking:
 
     def __init__(self, statistics: AdminStatistics) -> None:
         self._statistics = statistics
+        self.wall_ms = statistics.router.wall_ms
 
     async def page(
         self,

@@ -36,6 +36,7 @@ from node.store.metadata.objects.model import QUEUE_KIND
 from node.store.metadata.policies.matching import lifts_protection, policies_of, policy_key
 from node.store.metadata.policies.precedence import QUEUE_FIELDS, TOPIC_LIMITS
 from node.store.metadata.public_rows import topic_config
+from node.store.metadata.topics.delivery_controls import CONTROL_FIELDS
 from node.store.metadata.topics.model import RETAINED_TOPIC, SHARED_TOPIC
 from node.store.metadata.topics.subscription_settings import with_defaults
 from node.v1.definitions_pb2 import RenameStreamRequest
@@ -66,6 +67,7 @@ _LIMITS = frozenset(
         *("record_bytes_max", "batch_bytes_max", "dedup_window_count", "dedup_window_ms"),
         *("failed_attempts_max", "dead_letter_topic", "dead_letter_expired", "lease_ms"),
         *("subject_filter", "filter", "selector", "protected"),
+        *CONTROL_FIELDS,
     )
 )
 

@@ -38,6 +38,7 @@ from node.log.topics import AdminTopics
 from node.messaging.policies.service import PolicyService
 from node.messaging.queues.replicated.directory import QueueDirectory
 from node.store.metadata.topics import commands as t
+from node.store.metadata.topics.delivery_controls import has_controls
 from node.store.metadata.topics.kafka_configs import kafka_configs_of
 from node.store.metadata.topics.model import namespace_of
 from node.store.metadata.topics.subscription_settings import stored
@@ -143,6 +144,8 @@ class ProvisioningApi:
         rules.check_resource(wanted)
         if wanted.storage.protected:
             await self._topics.router.ensure_cluster_version(features.PROTECTION)
+        if has_controls(wanted.delivery):
+            await self._topics.router.ensure_cluster_version(features.DELIVERY_CONTROLS)
         if request.id:
             await self._access.current(Deadline.of(context))
         current = self._find(wanted, context)
@@ -281,6 +284,8 @@ class ProvisioningApi:
             await self._redeclare_stream(current, wanted, context)
         elif wanted.queue:
             await self._queues.update(wanted.queue, change, context)
+            if has_controls(wanted.delivery):
+                await self._policies.spread()  # Each node checks a pause before it delivers.
         else:
             request = admin.AlterSubscriptionRequest(
                 topic=wanted.topic,

@@ -35,6 +35,7 @@ from node.store.metadata.policies.topics import topic_factor
 from node.store.metadata.protection import Protection, records_protection, subscription_protection
 from node.store.metadata.routing.filter_index import OWNER_ATTRIBUTE
 from node.store.metadata.shared.model import SharedRows
+from node.store.metadata.topics.delivery_controls import without_controls
 from node.store.metadata.topics.kafka_configs import kafka_configs_of
 from node.store.metadata.topics.model import REPLICATION_FACTOR, RETAINED_TOPIC, Subscription, Topic
 from node.store.metadata.topics.names import DEAD_LETTER_QUEUE
@@ -169,7 +170,8 @@ class ResourceListing:
             return pb.RESOURCE_ROLE_AUTOMATIC
         group = stored_group(self.catalog, row.name)
         is_read_by_group = group is not None and topic.name in group.topics
-        if is_read_by_group or config.idle_expiry_ms or row.settings == _REDIS_GROUP_SETTINGS:
+        is_redis_group = without_controls(row.settings) == _REDIS_GROUP_SETTINGS
+        if is_read_by_group or config.idle_expiry_ms or is_redis_group:
             return pb.RESOURCE_ROLE_SPARED
         return pb.RESOURCE_ROLE_UNSPECIFIED
 
@@ -178,7 +180,7 @@ class ResourceListing:
         if stored_group(self.catalog, row.name) is None:
             return False
         config = queue_config(group_settings(self.catalog, row.name), topic.name)
-        return row.settings == stored(config)
+        return without_controls(row.settings) == stored(config)
 
     def _is_mirrored(self, request: pb.ListResourcesRequest) -> bool:
         """Returns whether an unpromoted mirror copies users or any of the requested namespaces."""

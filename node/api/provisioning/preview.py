@@ -21,6 +21,7 @@ from node.messaging.queues.replicated.directory import QueueDirectory
 from node.messaging.routing.topology import check_binding
 from node.store.metadata.objects.model import QUEUE_KIND
 from node.store.metadata.planned import PlannedCatalog
+from node.store.metadata.topics.delivery_controls import with_kept_controls
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic, namespace_of
 from node.store.metadata.topics.subscription_settings import stored
 from node.v1 import provisioning_pb2 as pb
@@ -187,7 +188,8 @@ class _Plan:
             is_stream = wanted.delivery.kind == int(SubscriptionKind.STREAM)
             kind = SubscriptionKind.STREAM if is_stream else SubscriptionKind.QUEUE
             row = catalog.add_subscription(topic, wanted.subscription, kind)
-        catalog.put(replace(row, settings=stored(wanted.delivery)))
+        delivery = with_kept_controls(wanted.delivery, SubscriptionConfig.FromString(row.settings))
+        catalog.put(replace(row, settings=stored(delivery)))
         if wanted.queue and not (queue or catalog.object_by_name(QUEUE_KIND, key)):
             catalog.add_queue(key, wanted.queue, topic, row, owns_topic=existing is None)
 

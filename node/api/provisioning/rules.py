@@ -20,6 +20,7 @@ from node.store.metadata.protection import NOT_FOR_TEMPORARY_QUEUES, Protection
 from node.store.metadata.protection_checks import refusal_by
 from node.store.metadata.routing.filter_index import SHARE_SUBSCRIPTION
 from node.store.metadata.topics import queue_settings, subscription_settings, topic_settings
+from node.store.metadata.topics.delivery_controls import with_kept_controls
 from node.store.metadata.topics.model import STREAM_PLACEHOLDER, is_short_name, namespace_of
 from node.store.metadata.topics.names import escape
 from node.store.metadata.topics.subscription_settings import bad_config
@@ -193,9 +194,8 @@ def delivery_changes(current: Resource, wanted: Resource) -> list[str]:
         return []
     # Both sides are compared as the catalog would store them, with the defaults filled in.
     old = subscription_settings.stored(current.delivery)
-    new = subscription_settings.stored(
-        subscription_settings.with_stored_filter(wanted.delivery, old)
-    )
+    delivery = with_kept_controls(wanted.delivery, current.delivery)
+    new = subscription_settings.stored(subscription_settings.with_stored_filter(delivery, old))
     before = subscription_settings.with_defaults(current.delivery.kind, old)
     after = subscription_settings.with_defaults(wanted.delivery.kind, new)
     names = differing(before, after)

@@ -9,6 +9,7 @@ import click
 from node.cli.activity.accounts import show_accounts
 from node.cli.activity.transactions import show_blocking
 from node.cli.completion import complete_subscription, complete_topic
+from node.cli.framework.controls import controls_column, controls_field
 from node.cli.framework.output import as_dict
 from node.cli.framework.session import current_output, run
 from node.cli.resources.subscriptions import PARTITION_COLUMNS, partition_dict
@@ -35,6 +36,7 @@ def command(topic: str, subscription: str) -> None:
     Without SUBSCRIPTION, show totals for each subscription of TOPIC. The backlog includes delayed
     records and excludes leased ones. `oldest` is how long the oldest unsettled record has been due.
     A Kafka group has no backlog in a partition until it has committed an offset there.
+    The column `delivery` appears if a subscription is paused or has a rate limit.
 
     `trimmed`, `expired` and `exhausted` count the unsettled records that retention, a TTL and the
     attempt limit have removed from a queue, including those that became dead letters. Further
@@ -53,9 +55,12 @@ def command(topic: str, subscription: str) -> None:
     described = run(work)
     output = current_output()
     if subscription:
-        output.items([partition_dict(row) for row in described[0].partitions], PARTITION_COLUMNS)
+        controls = controls_field(described[0].subscription.controls)
+        rows = [partition_dict(row) | controls for row in described[0].partitions]
+        output.items(rows, [*PARTITION_COLUMNS, *controls_column(rows)])
     else:
-        output.items([summed(one) for one in described], _TOPIC_COLUMNS)
+        rows = [summed(one) | controls_field(one.subscription.controls) for one in described]
+        output.items(rows, [*_TOPIC_COLUMNS, *controls_column(rows)])
     # The account of a group without an offset counts every stored record as waiting.
     begun = [one for one in described if not all(row.has_no_offset for row in one.partitions)]
     show_accounts(output, {one.subscription.name: one.account for one in begun})

@@ -34,8 +34,9 @@ from node.protocols.definitions.planner import (
     put,
 )
 from node.protocols.definitions.settings import IsSelected
-from node.protocols.definitions.topology import PolicyKind
+from node.protocols.definitions.topology import PolicyKind, policy_after_deploy
 from node.protocols.definitions.users import User, UserKind
+from node.store.metadata.topics.delivery_controls import with_kept_controls
 from node.v1.provisioning_pb2 import (
     PutResourceRequest,
     Resource,
@@ -77,7 +78,7 @@ class ResourceKind(Kind[Resource]):
             _refuse_fewer_partitions(current, wanted)
         request = PutResourceRequest(resource=wanted, id=current.id if current else "")
         run = partial(self.client.admin._call, PUT_RESOURCE, request)
-        shown = _with_kept_storage(current, wanted) if current else wanted
+        shown = _with_kept_settings(current, wanted) if current else wanted
         check = partial(self._estimate_loss, current, request)
         return put(current, shown, run, check, requests=[request])
 
@@ -158,9 +159,11 @@ def _differs(current: Resource, wanted: Resource) -> bool:
     return bool(rules.storage_changes(current, wanted) or rules.delivery_changes(current, wanted))
 
 
-def _with_kept_storage(current: Resource, wanted: Resource) -> Resource:
-    """Returns the resource as it will be after the change, with the storage settings that stay."""
+def _with_kept_settings(current: Resource, wanted: Resource) -> Resource:
+    """Returns the resource as it will be after the change, with the settings that stay."""
     result = deepcopy(wanted)
+    if wanted.subscription:
+        result.delivery.CopyFrom(with_kept_controls(wanted.delivery, current.delivery))
     changed = rules.storage_changes(current, wanted)
     result.has_default_factor = current.has_default_factor and "replication_factor" not in changed
     for field, value in current.storage.ListFields():
@@ -194,7 +197,7 @@ class NativePolicyKind(PolicyKind):
         Setting a policy again that a mirror has copied would extend it to this cluster's queues.
         """
         if current is not None:
-            alike = deepcopy(wanted)
+            alike = policy_after_deploy(wanted, current)
             alike.matching = wanted.matching or current.matching  # An old policy has none.
             if s.POLICIES.write(current) == s.POLICIES.write(alike):
                 return None

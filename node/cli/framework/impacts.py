@@ -31,7 +31,7 @@ from quorumq.errors import (
     Unavailable,
 )
 from quorumq.v1 import policies_pb2 as pb
-from quorumq.v1.admin_pb2 import SeekRequest
+from quorumq.v1.admin_pb2 import AlterSubscriptionRequest, SeekRequest
 
 _REPORT_TIMEOUT_S = 3.0  # A count must not hold up the deletion of a topic that has no leader.
 _IMPACT_COLUMNS = (
@@ -148,6 +148,27 @@ def confirm_seeks(yes: bool, seeks: Sequence[SeekRequest]) -> None:
     impacts = run(estimated)
     for seek, permit in zip(seeks, _confirm_losses(yes, impacts, "this seek"), strict=True):
         seek.MergeFrom(SeekRequest(**permit))
+
+
+def confirm_pauses(yes: bool, pauses: Sequence[AlterSubscriptionRequest]) -> list[Permit]:
+    """Says what limits do during the pauses, and asks for consent if they delete messages. That
+    covers any number of messages, because the backlogs keep growing."""
+
+    async def estimated(client: Client) -> list[pb.PolicyImpact]:
+        impacts = []
+        for pause in pauses:
+            request = pb.PreviewAlterationRequest(subscription=pause)
+            estimate = partial(impact_of_alteration, request=request)
+            impacts.append(await _unless_unknown(estimate, client))
+        return impacts
+
+    impacts = run(estimated)
+    harmless = (impact for impact in impacts if not impact.may_delete_data)
+    for text in dict.fromkeys(text for impact in harmless for text in impact.warnings):
+        failures.warn(shown(text))
+    for impact in impacts:
+        impact.consent = impact.unlimited_consent
+    return _confirm_losses(yes, impacts, "this pause")
 
 
 def _confirm_losses(yes: bool, impacts: Sequence[pb.PolicyImpact], action: str) -> list[Permit]:

@@ -14,6 +14,7 @@ from node.base.impact_text import described_loss
 from node.cli.completion import complete_exchange, complete_policy, complete_queue
 from node.cli.framework import failures, option
 from node.cli.framework.configs import settings_given
+from node.cli.framework.controls import rate_option
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.impacts import permit_for, print_losses
 from node.cli.framework.namespaces import listed_namespace_option, namespace_option
@@ -115,8 +116,16 @@ def command() -> None:
     default=None,
     help="Refuse deletions and purges, whatever the priorities of other matching policies.",
 )
+@option.flag("--paused", default=None, help="Pause the queues until the policy changes.")
+@rate_option(help="Limit the deliveries of each queue, such as 20/s or 100/min.")
 @_safeguards
-def set_policy(dead_letter_queue: str | None, dry_run: bool, yes: bool, **given: Any) -> None:
+def set_policy(
+    dead_letter_queue: str | None,
+    rate: dict[str, Any] | None,
+    dry_run: bool,
+    yes: bool,
+    **given: Any,
+) -> None:
     """Create a policy, or replace it as a whole. Asks first if that would delete data."""
     if dead_letter_queue is not None:
         route = {"dead_letter_exchange": "", "dead_letter_routing_key": dead_letter_queue}
@@ -129,7 +138,8 @@ def set_policy(dead_letter_queue: str | None, dry_run: bool, yes: bool, **given:
             )
         given |= route
     names = pb.PolicySettings.DESCRIPTOR.fields_by_name
-    settings = {name: given.pop(name) for name in names if name in given}
+    given |= rate or {}
+    settings = {name: given.pop(name, None) for name in names if name in given}
     given |= settings_given(pb.PolicySettings, (), settings)
 
     response = _change(

@@ -15,6 +15,7 @@ from node.cli.activity.events import show_events_of
 from node.cli.completion import complete_exchange, complete_queue
 from node.cli.framework import failures, option
 from node.cli.framework.configs import settings_given
+from node.cli.framework.controls import controls_column, controls_field
 from node.cli.framework.given_names import resolve_queue
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.impacts import (
@@ -32,6 +33,8 @@ from node.cli.framework.numbers import ByteSize, Milliseconds, lifetime_option
 from node.cli.framework.output import as_dict
 from node.cli.framework.session import change, current_output, options, run, yes_option
 from node.cli.nodes.disk_space import discard_waiting_dead_letters, warn_of_held_space
+from node.cli.resources.control_targets import QUEUES
+from node.cli.resources.delivery_controls import add_control_commands
 from node.cli.resources.effective_settings import EffectiveSettings, describe_with_settings
 from node.cli.resources.list_figures import SIZE_COLUMN, ListFigures, sort_option
 from node.cli.resources.topics import (
@@ -172,10 +175,13 @@ _with_settings = options(
 
 @click.group("queue", cls=CommandGroup)
 def command() -> None:
-    """Create, list, describe, purge and delete queues.
+    """Create, list, describe, pause, purge and delete queues.
 
     A queue is a topic with one queue subscription, under the name that AMQP and SQS clients use.
     """
+
+
+add_control_commands(command, QUEUES)
 
 
 @command.command("create")
@@ -269,10 +275,11 @@ def list_queues(contains: str, limit: int, order: ListOrder | None, **scope: Any
     output = current_output()
     rows = [as_dict(queue) | figures.of(queue.topic, queue.subscription) for queue in found]
     if output.form == "table":
-        for row in rows:
+        for row, queue in zip(rows, found, strict=True):
+            row.update(controls_field(queue.controls))
             row["settings"] = _listed_settings(row) or None
             row["waiting_dead_letters"] = row.get("account", {}).get("waiting_dead_letters")
-    columns: list[tuple[str, str]] = list(_COLUMNS)
+    columns = [*_COLUMNS, *controls_column(rows)]
     for heading, key in _DEAD_LETTER_COLUMNS + _POLICY_COLUMNS + RESTRICTION_COLUMNS:
         if any(row.get(key) for row in rows):
             columns.append((heading, key))
@@ -439,6 +446,7 @@ def _show(queue: pb.QueueInfo, effective: EffectiveSettings) -> None:
     shown = as_dict(queue)
     if output.form == "table":
         shown.pop("account", None)
+        shown |= controls_field(queue.controls)
         shown |= _without_defaults(shown.pop("config", None) or {})
         for name in ("member_queues", "policy_name", "operator_policy_name"):
             if not shown[name]:

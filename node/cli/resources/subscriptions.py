@@ -15,6 +15,7 @@ from node.cli.activity.transactions import show_blocking
 from node.cli.completion import complete_subscription, complete_topic
 from node.cli.framework import failures, option
 from node.cli.framework.configs import changes_given, config_option, reset_option, settings_given
+from node.cli.framework.controls import controls_column, controls_field
 from node.cli.framework.given_names import QUEUE_SUBSCRIPTION
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.impacts import (
@@ -33,6 +34,8 @@ from node.cli.framework.output import as_dict, shown_time
 from node.cli.framework.session import change, current_output, options, run, yes_option
 from node.cli.messages.read import one_start_for_all, parse_start, partitions_option, start_option
 from node.cli.nodes.disk_space import discard_waiting_dead_letters, warn_of_held_space
+from node.cli.resources.control_targets import SUBSCRIPTIONS
+from node.cli.resources.delivery_controls import add_control_commands
 from node.cli.resources.effective_settings import describe_with_settings
 from node.cli.resources.list_figures import BACKLOG_COLUMN, ListFigures, sort_option
 from quorumq import Client, QuorumqError, Start, methods
@@ -114,7 +117,10 @@ only_partitions = partitions_option(help="Change only this partition. Can be rep
 
 @click.group("subscription", cls=CommandGroup)
 def command() -> None:
-    """Create, list, describe, alter, seek, purge and delete subscriptions."""
+    """Create, list, describe, alter, pause, seek, purge and delete subscriptions."""
+
+
+add_control_commands(command, SUBSCRIPTIONS)
 
 
 @command.command("create")
@@ -173,7 +179,7 @@ def list_subscriptions(topic: str, contains: str, limit: int, order: ListOrder |
 
     found = limited(run(work), limit)
     rows = [_subscription_dict(row) | figures.of(row.topic, row.name) for row in found]
-    figures.show(rows, _LIST_COLUMNS, order)
+    figures.show(rows, [*_LIST_COLUMNS, *controls_column(rows)], order)
 
 
 @command.command("describe")
@@ -362,6 +368,7 @@ def _subscription_dict(row: pb.SubscriptionInfo) -> dict[str, Any]:
         "name": row.name,
         "subscription_id": row.subscription_id,
         **as_dict(row.config),
+        **controls_field(row.controls),
         "created_at_ms": row.created_at_ms,
         "created": shown_time(row.created_at_ms),
     }

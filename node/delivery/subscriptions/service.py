@@ -93,7 +93,7 @@ class AdminSubscriptions:
         _refuse_other_settings(row, config)
         await self.begin(topic, row, deadline)
         return pb.CreateSubscriptionResponse(
-            subscription=subscription_info(topic, row), already_existed=reply is None
+            subscription=self._info(topic, row), already_existed=reply is None
         )
 
     async def begin(self, topic: Topic, row: Subscription, deadline: Deadline) -> None:
@@ -152,7 +152,7 @@ class AdminSubscriptions:
             deadline,
         )
         row = self._row(row.subscription_id)
-        return pb.AlterSubscriptionResponse(subscription=subscription_info(topic, row))
+        return pb.AlterSubscriptionResponse(subscription=self._info(topic, row))
 
     async def planned_subscription(
         self, request: pb.AlterSubscriptionRequest, call: Call
@@ -197,6 +197,9 @@ class AdminSubscriptions:
             settings_version=row.settings_version,
             settings=settings.stored(settings.with_stored_filter(new, row.settings)),
         )
+
+    def _info(self, topic: Topic, row: Subscription) -> pb.SubscriptionInfo:
+        return subscription_info(self.access.catalog, topic, row, self.router.wall_ms())
 
     def _row(self, subscription_id: str) -> Subscription:
         row = self.access.catalog.subscription_by_id(subscription_id)
@@ -378,7 +381,7 @@ class AdminSubscriptions:
                 answer.session_id = owners[partition]
             partitions.append(answer)
         return pb.DescribeSubscriptionResponse(
-            subscription=subscription_info(topic, row),
+            subscription=self._info(topic, row),
             partitions=partitions,
             account=total_account(partitions),
         )

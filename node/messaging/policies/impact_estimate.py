@@ -27,6 +27,7 @@ from node.messaging.policies.estimate import (
 )
 from node.messaging.policies.findings import Findings
 from node.messaging.policies.letters_in_transit import LettersInTransit
+from node.messaging.policies.pause_losses import PauseLosses
 from node.messaging.policies.questions import Questions
 from node.messaging.policies.report import ImpactReport
 from node.messaging.policies.route_changes import Route, RouteChanges
@@ -70,6 +71,7 @@ class Estimate:
         # Dead letters that are on their way to a queue can exceed its new limit too. This collects
         # the senders of dead letters and the topics that get less room, for impact.py to match.
         self.letters_in_transit = LettersInTransit(new, self.questions)
+        self._pause_losses = PauseLosses(self.change, self.report, self.questions)
 
     async def add_topic(self, old_topic: Topic) -> None:
         """Compares a topic and its queues. It skips those that the change deletes."""
@@ -131,6 +133,7 @@ class Estimate:
         if subscription_protection(self.new, new.row):
             request.limits.ClearField("idle_expiry_ms")
         request.drops_dead_letters = may_lose_letters
+        self._pause_losses.add(topic, old, new, request)
         if stricter.has_less_room(old.values(), new.values()):
             self.letters_in_transit.add_shrinking(topic)
         self.questions.ask(topic, new.row, request)

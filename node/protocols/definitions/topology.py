@@ -15,7 +15,12 @@ from itertools import chain, groupby
 from typing import Any
 
 from node.api.exchanges import sns_bindings
-from node.api.policy_rules import BINDINGS_PER_COMMAND_MAX, STORAGE_FIELDS, lifts_protection
+from node.api.policy_rules import (
+    BINDINGS_PER_COMMAND_MAX,
+    STORAGE_FIELDS,
+    lifts_protection,
+    with_kept_controls,
+)
 from node.base.rpc.errors import RequestRefused
 from node.base.work.steps import slices
 from node.protocols.amqp.arguments import exchange_declaration
@@ -54,6 +59,15 @@ def lifting_conflict() -> Conflict:
     return Conflict("Definitions cannot lift the protection that this policy gives.", advice)
 
 
+def policy_after_deploy(wanted: Policy, current: Policy) -> Policy:
+    """Returns a file's policy with the pause and the rate limit that the file does not lift."""
+    result = deepcopy(wanted)
+    settings = with_kept_controls(wanted.settings, current.settings)
+    if settings != wanted.settings:
+        result.settings.CopyFrom(settings)
+    return result
+
+
 @dataclass(eq=False)
 class PolicyKind(Kind[Policy]):
     policies: Policies
@@ -73,6 +87,7 @@ class PolicyKind(Kind[Policy]):
 
         if current is not None:
             current.ClearField("earlier_ttls")  # The broker maintains this field itself.
+            wanted = policy_after_deploy(wanted, current)
         if current == wanted:
             return None
         if current is not None and lifts_protection(current, wanted):

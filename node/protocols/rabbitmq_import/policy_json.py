@@ -63,13 +63,17 @@ _NUMBERS = {
     # RabbitMQ has no tiered storage.
     "local-retention-ms": ("local_retention_ms", 0, _NUMBER_MAX),
     "local-retention-bytes": ("local_retention_bytes", 0, _NUMBER_MAX),
+    # Nor can it pause a queue or limit its rate.
+    "paused-until-ms": ("paused_until_ms", 0, _NUMBER_MAX),
+    "rate-limit": ("rate_limit", 0, 2**32 - 1),
+    "rate-period-ms": ("rate_period_ms", 0, _NUMBER_MAX),
 }
 _NAMES = {
     "dead-letter-exchange": "dead_letter_exchange",
     "dead-letter-routing-key": "dead_letter_routing_key",
     "alternate-exchange": "alternate_exchange",
 }
-_PROTECTED = "protected"  # RabbitMQ lacks it. Its field has the same name.
+_FLAGS = ("protected", "paused")  # RabbitMQ lacks these. Their fields have the same names.
 _RETRY_TYPE = "delayed-retry-type"
 # The fields of these keys have the same names, with underscores. RabbitMQ lacks `placement`.
 _ENUMS: dict[str, Mapping[Any, int]] = {
@@ -88,7 +92,7 @@ _LOWER_KEYS = (
 )
 _SPECIAL = re.compile(r"[\\^$.|?*+()\[\]{}]")
 
-EFFECTIVE_KEYS = frozenset((*_NUMBERS, *_NAMES, *_CHOICES, "max-age", _PROTECTED))
+EFFECTIVE_KEYS = frozenset((*_NUMBERS, *_NAMES, *_CHOICES, "max-age", *_FLAGS))
 
 
 def policy_of(given: Definition, namespace: str, name: str, *, is_operator: bool) -> pb.Policy:
@@ -205,8 +209,7 @@ def _keys_of(values: dict[str, Any]) -> dict[str, Any]:
     """Converts the fields of `PolicySettings`, given by name, to RabbitMQ's keys."""
     fields = {key: field for key, (field, _, _) in _NUMBERS.items()} | _NAMES
     definition = {key: values[field] for key, field in fields.items() if field in values}
-    if values.get(_PROTECTED):
-        definition[_PROTECTED] = True
+    definition |= {key: True for key in _FLAGS if values.get(key)}
     for key, numbers in _ENUMS.items():
         for name, number in numbers.items():
             if values.get(key.replace("-", "_")) == number:
@@ -232,8 +235,10 @@ def _settings_of(definition: Mapping[str, Any], *, is_for_streams: bool) -> pb.P
             values[_NAMES[key]] = value
         elif key in _ENUMS:
             values[key.replace("-", "_")] = _ENUMS[key][value]
-    if definition.get(_PROTECTED):
-        values[_PROTECTED] = True
+    if definition.get("protected"):
+        values["protected"] = True
+    if "paused" in definition:  # In a file, `false` differs from not mentioning it.
+        values["paused"] = definition["paused"]
     if age_ms := parse_age_ms(definition.get("max-age", "")):
         values["retention_ms"] = age_ms
     if not 0 <= values.get("delivery_limit", 0) <= DELIVERY_LIMIT_MAX:
@@ -255,7 +260,7 @@ def _is_valid(key: str, value: object) -> bool:
     if key in _NUMBERS:
         _, least, _ = _NUMBERS[key]
         return type(value) is int and value >= least
-    if key == _PROTECTED:
+    if key in _FLAGS:
         return isinstance(value, bool)
     if not isinstance(value, str):
         return False

@@ -9,6 +9,7 @@ from node.base.rpc.errors import KIND_OF
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_access import public_reason
 from node.store.metadata.copies import former_names, is_inert
+from node.store.metadata.policies.active_controls import active_controls
 from node.store.metadata.protection import protected_by, topic_protection
 from node.store.metadata.topics import subscription_settings
 from node.store.metadata.topics.model import Subscription, Topic
@@ -75,7 +76,9 @@ def topic_info(topic: Topic) -> pb.TopicInfo:
     )
 
 
-def subscription_info(topic: Topic, row: Subscription) -> pb.SubscriptionInfo:
+def subscription_info(
+    catalog: TopicCatalog, topic: Topic, row: Subscription, wall_ms: int
+) -> pb.SubscriptionInfo:
     return pb.SubscriptionInfo(
         name=row.name,
         subscription_id=row.subscription_id,
@@ -83,6 +86,7 @@ def subscription_info(topic: Topic, row: Subscription) -> pb.SubscriptionInfo:
         topic_id=topic.topic_id,
         config=subscription_settings.with_defaults(row.kind, row.settings),
         created_at_ms=row.created_at_ms,
+        controls=active_controls(catalog, row, wall_ms),
     )
 
 

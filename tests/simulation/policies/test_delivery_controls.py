@@ -1,11 +1,14 @@
 """Tests how a pause and a rate limit are set, and which of several applies."""
 
+import asyncio
+
 import pytest
 
 from node.base.rpc.errors import RequestRefused
 from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.topics.delivery_controls import UNTIL_RESUMED, RateLimit
 from quorumq.v1 import admin_pb2 as admin
+from quorumq.v1.policies_pb2 import PreviewAlterationRequest
 from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import declared
 from tests.simulation.policies.harness import delete_policy, effective, impact_of, set_policy
@@ -69,3 +72,58 @@ async def test_invalid_values_are_refused(cluster):
             await alter(cluster, **wrong)
         with pytest.raises(RequestRefused, match=list(wrong)[-1]):
             await set_policy(cluster, **wrong)
+
+
+async def impact_of_pause(cluster, **config):
+    request = admin.AlterSubscriptionRequest(topic="q", name="queue", config=config)
+    preview = PreviewAlterationRequest(subscription=request)
+    return (await api_of(cluster).policies.preview_alteration(preview, ANYONE)).impact
+
+
+@pytest.mark.parametrize(
+    ("limits", "effect", "deletes"),
+    [
+        ({}, None, False),
+        ({"message_ttl_ms": 60_000}, "the TTL deletes messages after 1m", True),
+        ({"message_ttl_ms": 60_000, "dead_letter_exchange": ""}, "the TTL dead-letters", False),
+        ({"length_max": 5}, "deletes the oldest messages beyond 5", True),
+        ({"length_max": 5, "overflow": "QUEUE_OVERFLOW_REJECT_PUBLISH"}, "refuses", False),
+    ],
+)
+@with_api(nodes=1)
+async def test_a_pause_says_what_limits_do_meanwhile(cluster, *, limits, effect, deletes):
+    await declared(cluster, **limits)
+    impact = await impact_of_pause(cluster, paused=True)
+    assert impact.may_delete_data == deletes
+    assert [effect in text for text in impact.warnings] == ([True] if effect else [])
+    assert (await impact_of(cluster, paused=True)).may_delete_data == deletes
+    assert not (await impact_of_pause(cluster, rate_limit=1)).warnings
+    if deletes:
+        with pytest.raises(RequestRefused, match="allow_data_loss"):
+            await alter(cluster, paused=True)
+
+
+@with_api(nodes=1)
+async def test_a_short_pause_counts_the_messages_that_expire_before_its_end(cluster):
+    queue = await declared(cluster, message_ttl_ms=60_000)
+    await queue.publish(b"old", b"older")
+    await asyncio.sleep(40)
+    await queue.publish(b"new")
+    now_ms = cluster.nodes[1].broker.router.wall_ms()
+    assert not (await impact_of_pause(cluster, paused_until_ms=now_ms + 10_000)).may_delete_data
+    assert (await impact_of_pause(cluster, paused_until_ms=now_ms + 30_000)).deleted_messages == 2
+
+
+@with_api(nodes=1)
+async def test_a_repeated_declaration_neither_fails_nor_resumes(cluster):
+    await declared(cluster)
+    creation = admin.CreateSubscriptionRequest(
+        topic="q", name="other", config={"kind": "SUBSCRIPTION_KIND_QUEUE", "rate_limit": 100}
+    )
+    await api_of(cluster).admin.create_subscription(creation, ANYONE)
+    for name in ("queue", "other"):
+        await alter(cluster, name=name, paused=True, rate_limit=20)
+    created = await api_of(cluster).admin.create_subscription(creation, ANYONE)
+    redeclared = await (await declared(cluster)).info()
+    for found in (created.subscription.controls, redeclared.controls):
+        assert (found.paused, found.rate_limit) == (True, 20)

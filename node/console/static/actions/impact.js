@@ -166,5 +166,5 @@ function lossText(it) {
     it.expires && "expires unless it is used",
     it.is_incomplete && "does not answer, so more may be lost",
   ];
-  return `${it.queue || stored}: ${parts.filter(Boolean).join(", ")}`;
+  return `${it.queue || stored}: ${parts.filter(Boolean).join(", ") || "may lose messages"}`;
 }

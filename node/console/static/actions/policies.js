@@ -2,8 +2,9 @@
 
 import { openForm } from "../components/form.js";
 import { listAll, policies } from "../lib/api.js";
-import { count, exactQuantity } from "../lib/format.js";
+import { count, exactQuantity, timestamp } from "../lib/format.js";
 import { locate } from "../lib/namespaces.js";
+import { RATE_FIELDS } from "./delivery-controls.js";
 import { NAMESPACE } from "./exchanges.js";
 import { applyOrAsk } from "./impact.js";
 import { QUEUE_FIELDS } from "./queues.js";
@@ -47,6 +48,9 @@ const KNOWN_FIELDS = [
   ...QUEUE_FIELDS,
   ...SUBSCRIPTION_FIELDS,
   ...TOPIC_FIELDS,
+  ...RATE_FIELDS,
+  { name: "paused", label: "Paused", type: "switch" },
+  { name: "paused_until_ms", label: "Paused until", type: "datetime-local" },
   { name: "replication_factor", label: "Replicas", type: "integer" },
   { name: "alternate_exchange", label: "Alternate exchange" },
 ];
@@ -56,6 +60,7 @@ export const POLICY_SETTINGS = [
   "message_ttl_ms length_max length_bytes_max overflow dead_letter_exchange",
   "dead_letter_routing_key dead_letter_strategy",
   "delivery_limit retry_delay_ms retry_delay_ms_max ack_timeout_ms",
+  "paused paused_until_ms rate_limit rate_period_ms",
   "idle_expiry_ms retention_ms retention_bytes local_retention_ms local_retention_bytes",
   "replication_factor alternate_exchange placement protected",
 ]
@@ -115,6 +120,7 @@ export function settingText({ name, type, options }, settings) {
   if (value === "") return name.endsWith("exchange") ? "The default exchange" : "Empty";
   if (value === 0 && name.includes("retention")) return "No limit";
   if (type === "switch") return value ? "Yes" : "No";
+  if (type === "datetime-local") return timestamp(value);
   if (type === "size" || type === "duration") return exactQuantity(value, type);
   return type === "integer" ? count(value) : (options?.[value] ?? value);
 }
@@ -222,6 +228,7 @@ function policyOf(values) {
   if (!/^-?\d+$/.test(priority)) throw new Error("Priority must be a whole number.");
   if (settings.overflow === NO_OVERFLOW) settings.overflow = undefined;
   if (settings.placement === NO_PLACEMENT) settings.placement = undefined;
+  settings.paused ||= undefined; // An explicit false would contradict an end time.
   if (dead_letter_queue) {
     if (settings.dead_letter_exchange || settings.dead_letter_routing_key) {
       throw new Error("Give either a dead-letter queue, or an exchange and a routing key.");

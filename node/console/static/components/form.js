@@ -2,7 +2,7 @@
 
 import { ApiError } from "../lib/api.js";
 import { inTermsOf } from "../lib/field-errors.js";
-import { exactQuantity, parseQuantity } from "../lib/format.js";
+import { exactQuantity, parseQuantity, timestamp } from "../lib/format.js";
 import { refresh } from "../lib/query.js";
 import { html, useEffect, useId, useRef, useState } from "../lib/ui.js";
 import { closeDialog, Dialog, openDialog } from "./dialog.js";
@@ -55,6 +55,8 @@ export function openForm(options) {
 function inputOf({ type, options }, value) {
   if (type === "switch") return Boolean(value);
   if (value === undefined) return options ? Object.keys(options)[0] : "";
+  if (type === "datetime-local" && typeof value === "number")
+    return timestamp(value).replace(" ", "T");
   return type === "size" || type === "duration" ? exactQuantity(value, type) : String(value);
 }
 

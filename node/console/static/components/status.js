@@ -1,5 +1,6 @@
 // Summarizes the state of a node, topic, subscription or operation in a badge.
 
+import { limitBadge } from "../actions/delivery-controls.js";
 import { count, enumLabel, NONE, size } from "../lib/format.js";
 import { badge, bar } from "./page.js";
 
@@ -63,13 +64,16 @@ export function topicStatus(topic) {
 /** @param {Api.SubscriptionStatistics | undefined} it */
 export function subscriptionStatus(it) {
   if (!it) return NONE;
-  if (!it.removed_records) return activityStatus(it);
+  const limit = limitBadge(it.controls);
+  const status = limit ? [activityStatus(it), " ", limit] : activityStatus(it);
+  if (!it.removed_records) return status;
   const tone = Date.now() - it.last_removed_at_ms < RECENT_REMOVAL_MS ? "warning" : "neutral";
-  return [activityStatus(it), " ", badge(tone, `${count(it.removed_records)} removed`)];
+  return [status, " ", badge(tone, `${count(it.removed_records)} removed`)];
 }
 
 /** @param {Api.SubscriptionStatistics} it */
 function activityStatus(it) {
+  if (it.controls?.paused) return badge("warning", "Paused");
   if (it.is_unknown) return badge("neutral", "Not reported");
   if (it.is_partial) return badge("neutral", "Partly reported");
   if (it.is_read_only) return badge("neutral", "Copy");

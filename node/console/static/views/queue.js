@@ -1,5 +1,6 @@
 // Shows one named queue. A replicated one has the tabs of its subscription.
 
+import { controlButtons, controlsNotice } from "../actions/delivery-controls.js";
 import { createBinding, publishMessage } from "../actions/exchanges.js";
 import { publishRecord } from "../actions/publish.js";
 import { editQueue, editStream } from "../actions/queue-edits.js";
@@ -106,6 +107,7 @@ function Replicated({ queue, query, tab: wanted }) {
   const actions = [
     (figures?.is_dead_letter_topic || figures?.is_delay_target) &&
       html`<a class="button" href=${href(["dead-letters", topic])}>Dead letters</a>`,
+    info && controlButtons(info, qualifiedName(queue), allowed),
     info && button("Edit", () => editQueue(queue, info), { allowed }),
     info && button("Seek", () => seekSubscription(info), { allowed }),
     removals(queue, can("CONSUME", topic, name), allowed),
@@ -139,6 +141,7 @@ function Replicated({ queue, query, tab: wanted }) {
     badges=${sums && subscriptionStatus(sums)}>
     ${queue.read_only_reason && notice("info", `${queue.read_only_reason}.`)}
     ${queue.protected_by && notice("info", `This queue is protected by ${queue.protected_by}.`)}
+    ${controlsNotice(queue.controls)}
     ${withheldNotice(samples.data)}
     ${tabs(REPLICATED_TABS, tab, (id) => queueHref(queue, id))}
     ${loaded({ data: info, error: subscription.error ?? query.error }, (it) => contents[tab]?.(it) ?? subscriptionTab(tab, it))}

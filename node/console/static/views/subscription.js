@@ -1,3 +1,4 @@
+import { controlButtons, controlsNotice } from "../actions/delivery-controls.js";
 import { seekSubscription } from "../actions/seek.js";
 import {
   deleteSubscription,
@@ -84,6 +85,7 @@ export function Subscription({ topic, name, tab: wanted }) {
   const figures = samples.data && subscriptionIn(latest(samples.data), topic, name);
   const allowed = can("ADMIN", topic, name);
   const actions = info && [
+    info.config.kind === QUEUE && controlButtons(info, subscriptionName(topic, name), allowed),
     button("Edit", () => editSubscription(info), { allowed }),
     button("Seek", () => seekSubscription(info), { allowed }),
     button("Purge", () => purgeSubscription(info), { kind: "destructive", allowed }),
@@ -103,6 +105,7 @@ export function Subscription({ topic, name, tab: wanted }) {
       const labels = subscription.config.kind === QUEUE ? QUEUE_TABS : STREAM_TABS;
       const tab = knownTab(labels, wanted);
       return [
+        controlsNotice(subscription.controls),
         withheldNotice(samples.data),
         tabs(labels, tab, (id) => subscriptionHref(topic, name, id)),
         subscriptionTab(tab, subscription) ??

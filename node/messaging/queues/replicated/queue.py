@@ -26,6 +26,7 @@ from node.messaging.queues.replicated.directory import NamedQueue
 from node.messaging.queues.replicated.views import BrokerCall, QueueViews
 from node.messaging.queues.spec import QueueChange, QueueSpec
 from node.store.metadata.partition_router import PartitionOperation, PartitionRouter
+from node.store.metadata.policies.active_controls import active_controls
 from node.store.metadata.policies.matching import policies_of
 from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.policies.subjects import queue_subject
@@ -158,6 +159,8 @@ class ReplicatedQueue:
         row = catalog.subscription_by_id(self._row.subscription_id)
         if row is None:
             return info
+        if controls := active_controls(catalog, row, self._services.router.wall_ms()):
+            info.controls.CopyFrom(controls)
         if policies := policies_of(catalog):
             policies.matching(queue_subject(catalog, row)).name_in(info)
         if info.policy_name and (rules := settings_with_policies(catalog, row).rules):

@@ -9,7 +9,9 @@ A pause with an end time is never rewritten. It ends because its readers compare
 from __future__ import annotations
 
 from collections.abc import Collection
+from copy import deepcopy
 from dataclasses import dataclass
+from typing import TypeVar
 
 from quorumq.v1.admin_pb2 import SubscriptionConfig
 from quorumq.v1.policies_pb2 import PolicySettings
@@ -29,6 +31,7 @@ _RANGES = {
 }
 
 WithControls = SubscriptionConfig | PolicySettings
+C = TypeVar("C", SubscriptionConfig, PolicySettings)
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,3 +84,31 @@ def drop_former_pause_end(altered: SubscriptionConfig, changed: Collection[str])
     """Keeps the end time of an earlier pause from overruling a change of `paused` alone."""
     if "paused" in changed and "paused_until_ms" not in changed:
         altered.ClearField("paused_until_ms")
+
+
+def with_kept_controls(wanted: C, current: C) -> C:
+    """Returns the settings that result if a definitions file with `wanted` is applied.
+
+    A deploy must not undo what an operator has done during an incident. The rate limit therefore
+    stays unless the file has one, and a pause ends or gets shorter only by an explicit "off".
+    """
+    kept: list[str] = []
+    states_pause = wanted.HasField("paused") or wanted.HasField("paused_until_ms")
+    resumes = states_pause and not pause_end_ms(wanted)
+    if not resumes and pause_end_ms(wanted) <= pause_end_ms(current):
+        kept += PAUSE_FIELDS
+    if not wanted.HasField("rate_limit"):
+        kept += RATE_FIELDS
+    result = deepcopy(wanted)
+    for name in kept:
+        setattr(result, name, getattr(current, name))
+    clear_unused_controls(result)
+    return result
+
+
+def without_controls(stored: bytes) -> bytes:
+    """Returns stored settings as they would be without a pause or a rate limit."""
+    config = SubscriptionConfig.FromString(stored)
+    for name in CONTROL_FIELDS:
+        config.ClearField(name)
+    return config.SerializeToString(deterministic=True)
