@@ -347,7 +347,12 @@ class Services:
         dispatchers = self._consuming.dispatchers
         self._gate: AppendGate = partial(self._dead_letters.admit, dispatchers)
         self._stream_groups = RedisGroupService(
-            router, self._access, dispatchers.queue_leader, self._random, self._tasks
+            router,
+            self._access,
+            dispatchers.queue_leader,
+            self._random,
+            self._tasks,
+            self._consuming.pauses,
         )
 
     def _build_producing(self, pace: Pace) -> None:
@@ -404,6 +409,7 @@ class Services:
             find_queue=self._consuming.dispatchers.queue_leader,
             owners=self._consuming.owners,
             stream_groups=self._stream_groups,
+            pauses=self._consuming.pauses,
             disk=self._disk,
             tiering=tiering,
             limits={**LIMITS, **self._options.limits},
@@ -506,6 +512,7 @@ class Services:
             copies=self._routing.copies,
             steps=self._transactions.steps,
             read_ahead=self._reading.ahead,
+            pauses=self._consuming.pauses,
             delete_unbound=self._routing.topology.delete_queue,
             dead_letter_check=self._consuming.dead_letter_check,
             events=self._events,
@@ -536,6 +543,9 @@ class Services:
             counters=self._counters,
             tasks=tasks,
         )
+        self._build_mqtt_outbound()
+
+    def _build_mqtt_outbound(self) -> None:
         context = OutboundContext(
             router=self._router,
             subscriptions=self._admin.subscriptions,
@@ -741,7 +751,7 @@ class Services:
         """Also returns the check of consent, which uses the same previews."""
         router = self._router
         queues = self._queues
-        spread = self._barrier.spread
+        spread = partial(self._consuming.pauses.spread_policies, self._barrier.spread)
         tiering = self._admin.topics.tiering
         self._policies: PolicyService = PolicyService(
             router, self._objects, self._estimator, spread, tiering, self._wall_ms

@@ -26,6 +26,7 @@ from node.base.counters import NodeCounters
 from node.base.node_warnings import NodeWarnings
 from node.delivery.kafka_groups.locator import CoordinatorLocator
 from node.delivery.queue.leader.leader_link import FindQueue
+from node.delivery.queue.pauses import QueuePauses
 from node.delivery.redis_groups.service import RedisGroupService
 from node.delivery.stream.owners import PartitionOwners
 from node.delivery.subscriptions.consumer_views import ConsumerViews
@@ -62,6 +63,7 @@ class AdminService:
         find_queue: FindQueue,
         owners: PartitionOwners,
         stream_groups: RedisGroupService,
+        pauses: QueuePauses,
         disk: DiskRoom,
         tiering: TieringChecks,
         limits: Mapping[str, int],
@@ -91,7 +93,7 @@ class AdminService:
         self.definitions = TopicDefinitions(access, self.topics, self.placement, self.partitions)
         self.leaders = AdminLeaders(cluster, router, access, views)
         self.subscriptions = AdminSubscriptions(
-            access=access, router=router, offsets=offsets, views=subscription_views
+            access=access, router=router, offsets=offsets, views=subscription_views, pauses=pauses
         )
         consumer_views = ConsumerViews(router, find_queue, owners, stream_groups)
         groups = CoordinatorLocator(cluster, router)

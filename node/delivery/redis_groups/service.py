@@ -24,10 +24,11 @@ from google.protobuf.message import Message
 from cluster.api import RandomSource
 from cluster.tasks import TaskGroup
 from node.base.background.coalescer import Coalescer
-from node.base.background.timing import RETRY_S
+from node.base.background.timing import QUICK_RETRY_S, RETRY_S, poll_until
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.delivery.queue.leader.leader_link import FindQueue
+from node.delivery.queue.pauses import QueuePauses
 from node.delivery.redis_groups.early_read import EarlyRead, PageEncoder
 from node.delivery.redis_groups.operations import RedisGroupLeader
 from node.delivery.redis_groups.presence import ConnectedConsumers
@@ -98,8 +99,10 @@ class RedisGroupService:
     _find: FindQueue
     _random: RandomSource
     _tasks: TaskGroup
+    _pauses: QueuePauses
 
     def __post_init__(self) -> None:
+        self._pauses.drains.append(self._finish_paused_steps)
         self._operations = RedisGroupLeader(self.router, self._find, self._tasks)
         self._blocked = Coalescer(self._tasks, "blocked readers", self._wait_at_leader)
         self.consumers = ConnectedConsumers(self._report_consumers, self._tasks)
@@ -252,6 +255,16 @@ class RedisGroupService:
             size += more.page.ByteSize()
         encoded = None if early is None else early.encoded
         return StepReply(result, pages, done, size, has_more, encoded)
+
+    async def _finish_paused_steps(self) -> None:
+        """Waits for the steps that paused groups have begun. The entries of such a step are
+        pending, and would be stranded if its reply were withheld."""
+        begun = [
+            (sequences, set(sequences))
+            for group, sequences in self._awaited.items()
+            if self._pauses.is_paused(group.subscription_id)
+        ]
+        await poll_until(lambda: all(old.isdisjoint(now) for now, old in begun), QUICK_RETRY_S)
 
     async def read_new(
         self,

@@ -20,6 +20,7 @@ from node.base.rpc.errors import RequestRefused, bad_request, ignoring
 from node.base.rpc.fan_out import ask_all, ask_each
 from node.base.rpc.field_masks import merged, refuse_others, refuse_unknown_fields
 from node.delivery.kafka_groups.locator import subscription_members
+from node.delivery.queue.pauses import QueuePauses
 from node.delivery.subscriptions.consumers import subscription_of
 from node.delivery.subscriptions.partition_pages import chosen_partitions
 from node.delivery.subscriptions.removal_counts import RemovalCount, impact_of
@@ -42,6 +43,7 @@ from node.store.metadata.topics.delivery_controls import (
     CONTROL_FIELDS,
     drop_former_pause_end,
     has_controls,
+    pause_end_ms,
 )
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.store.replica.progress import progress_of
@@ -67,6 +69,7 @@ class AdminSubscriptions:
     router: PartitionRouter
     offsets: Offsets
     views: SubscriptionViews
+    pauses: QueuePauses
 
     # --- create ----------------------------------------------------------------------------------
 
@@ -146,12 +149,15 @@ class AdminSubscriptions:
     ) -> pb.AlterSubscriptionResponse:
         deadline = Deadline.of(call)
         topic, row = await self._find_alterable(request, deadline)
+        had_pause = _has_pause(row)
         await self.access.command(
             lambda: self.alter_command(row.subscription_id, request),
             t.SubscriptionAltered,
             deadline,
         )
         row = self._row(row.subscription_id)
+        if had_pause or _has_pause(row):
+            await self.pauses.spread()
         return pb.AlterSubscriptionResponse(subscription=self._info(topic, row))
 
     async def planned_subscription(
@@ -393,6 +399,10 @@ class AdminSubscriptions:
             return None
         known_id = id_in(local.store.machine, row)
         return progress_of(local, known_id) if local.store.machine.queues.get(known_id) else None
+
+
+def _has_pause(row: Subscription) -> bool:
+    return pause_end_ms(pb.SubscriptionConfig.FromString(row.settings)) > 0
 
 
 def _seek_queries(request: pb.SeekRequest, topic: Topic) -> list[pb.OffsetQuery]:

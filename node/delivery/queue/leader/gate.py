@@ -29,7 +29,7 @@ _TOKENS_VALID_S = 0.25  # Older ones could add up to a burst when several partit
 _THROTTLING_S = 2.0
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, repr=False)
 class DeliveryGate:
     """Decides how many records a partition may lease. `wake` requests an update.
 

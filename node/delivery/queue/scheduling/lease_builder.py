@@ -55,6 +55,7 @@ class LeaseBuilder:
     def __post_init__(self) -> None:
         self.count = 0  # leases and failed attempts, up to LEASES_MAX
         self.withheld = 0  # the capacity that `restrict` has taken away
+        self._is_restricted = False  # Then not even a whole batch may exceed the capacity.
         self.granted: list[int] = []
         # First offset, priority and expiry of leases at the cursor.
         self.grant_terms: list[int] = []
@@ -81,6 +82,7 @@ class LeaseBuilder:
         """Lowers the capacity to what a pause or a rate limit allows."""
         self.withheld = max(0, self.capacity - allowance)
         self.capacity -= self.withheld
+        self._is_restricted = True
 
     def records_max(self, consumer: AttachedConsumer, batch_bytes: int, batch_records: int) -> int:
         """Returns how many records of such a batch the consumer may receive."""
@@ -91,7 +93,7 @@ class LeaseBuilder:
         due = rest_of_share if rest_of_share > 0 else self._share
         records = min(consumer.records_left, self.capacity, due)
         if records > 0 and batch_records <= consumer.batch_records_max:
-            records = min(batch_records, self.capacity) if self.withheld else batch_records
+            records = min(batch_records, self.capacity) if self._is_restricted else batch_records
         return min(records, by_bytes)
 
     def lease_range(self, first: int, count: int, size_bytes: int, terms: LeaseTerms) -> None:

@@ -20,6 +20,7 @@ from google.protobuf.empty_pb2 import Empty
 from cluster.tasks import TaskGroup
 from node.base.read_ahead import ReadAheadBudget
 from node.base.rpc.errors import RequestRefused, of_reply
+from node.delivery.queue.pauses import QueuePauses
 from node.log.produce.publisher import BatchingPublisher
 from node.log.queue_opening import due_opening
 from node.messaging.mqtt.sessions.leader import (
@@ -220,6 +221,7 @@ class SessionContext:
     tasks: TaskGroup
     wall_ms: Callable[[], int]
     read_ahead: ReadAheadBudget
+    pauses: QueuePauses
 
     def __post_init__(self) -> None:
         self._lanes = [asyncio.Semaphore(_REQUESTS_PER_LANE) for _ in range(_LANES)]

@@ -32,6 +32,7 @@ from node.base.rpc.errors import RequestRefused
 from node.messaging.mqtt.message import MqttMessage, is_topic_name, message_of
 from node.messaging.mqtt.sessions.calls import SessionContext
 from node.messaging.mqtt.sessions.feed import RecordFeed, buffered_size
+from node.messaging.mqtt.sessions.throttle import SessionThrottle
 from node.messaging.mqtt.sessions.writer import ProgressWriter
 from node.partition.mqtt_session import held_packet_id, packet_id_of
 from node.v1 import mqtt_sessions_pb2 as pb
@@ -96,6 +97,8 @@ class InFlightWindow:
     # These are the packet ids of earlier connections, by offset.
     _inherited: dict[int, int] = field(default_factory=dict)
     _catch_up: CatchUp | None = None
+    _subscription_id: str = ""
+    _throttle: SessionThrottle | None = None  # once the queue has had a pause or a rate limit
     # Messages that are HOLDING or queued behind such a one, with their sizes in the feed.
     _waiting: deque[tuple[_InFlight, MqttMessage, int]] | None = None
     _maybe_sent_below: int = 0  # A lost connection may have sent lower offsets without a report.
@@ -108,6 +111,7 @@ class InFlightWindow:
     def resume(self, status: pb.MqttSessionStatus) -> None:
         """Takes over the packet ids that earlier connections have left in flight."""
         state = status.state
+        self._subscription_id = state.subscription_id
         for packet_id in state.released:
             self._flights[packet_id] = _InFlight(_NO_OFFSET, packet_id, _Step.RELEASED)
         self._inherited = {offset: held_packet_id(state, offset) for offset in state.held}
@@ -152,6 +156,8 @@ class InFlightWindow:
     def wait_reason(self) -> str:
         if self.feed.problem:
             return f"its session's queue cannot be read: {self.feed.problem}"
+        if self._throttle is not None and self._throttle.is_waiting:
+            return "its session's queue is paused, or has reached its rate limit"
         if self.writer.is_behind or (self._waiting and self._waiting[0][0].step is _Step.HOLDING):
             return "its session's queue has yet to store the latest deliveries"
         return ""
@@ -168,6 +174,8 @@ class InFlightWindow:
         self._is_sending = False
         self._waiting = None
         self._flights.clear()
+        if self._throttle is not None:
+            self._throttle.stop()
         self.feed.close()
         self._end_catch_up()
 
@@ -238,12 +246,17 @@ class InFlightWindow:
         room = self.receiver.room
         now_ms = self.context.wall_ms()
         unsent = len(records)
+        is_restricted = self._subscription_id not in self.context.pauses.unrestricted
+        is_held_back = False
         for _ in range(_MESSAGES_PER_TURN):
             if not self._is_sending:
                 return
             if self._catch_up is not None:
                 self._release_live(self._catch_up)
             if (free := room()) <= 0:
+                break
+            if is_restricted and (records or self._waiting) and not self._may_send():
+                is_held_back = True
                 break
             if self._waiting and self._waiting[0][0].step is not _Step.HOLDING:
                 flight, message, size = self._waiting.popleft()
@@ -258,8 +271,16 @@ class InFlightWindow:
         if not self._waiting:
             self._waiting = None  # An empty deque takes 760 bytes.
         if sent := unsent - len(records):
-            self.context.router.load.delivered(self, sent, has_backlog=not self.feed.is_drained)
+            has_backlog = not (is_held_back or self.feed.is_drained)
+            self.context.router.load.delivered(self, sent, has_backlog=has_backlog)
         self.feed.refill(max(0, min(room(), IN_FLIGHT_MAX - len(self._flights))))
+
+    def _may_send(self) -> bool:
+        """Returns False if a pause or a rate limit holds the next message back."""
+        pauses = self.context.pauses
+        if self._throttle is None and pauses.is_restricted(self._subscription_id):
+            self._throttle = SessionThrottle(pauses, self._subscription_id, self.wake)
+        return self._throttle is None or self._throttle.may_send()
 
     def _take_next(self, now_ms: int) -> bool:
         """Gives the next record its packet id. Returns False if it has to wait."""
@@ -340,6 +361,8 @@ class InFlightWindow:
             and is_topic_name(message.topic)
             and self.receiver.deliver(message, packet_id if qos else 0, is_duplicate)
         )
+        if is_sent and self._throttle is not None:
+            self._throttle.count_sent()
         if is_sent and qos:
             flight.step = _Step.SENT
         elif flight.is_repeat and qos == 2:

@@ -27,6 +27,7 @@ from node.base.read_ahead import ReadAheadBudget
 from node.base.rpc.call import HOLD_S, Call, Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
 from node.delivery.dead_letters.check import DeadLetterCheck
+from node.delivery.queue.pauses import QueuePauses
 from node.log.events.service import EventLog
 from node.log.produce.publisher import BatchingPublisher
 from node.messaging.mqtt.sessions.calls import SessionCalls, SessionContext
@@ -82,6 +83,7 @@ class PersistentSessions:
         copies: CopySender,
         steps: StepRunner,
         read_ahead: ReadAheadBudget,
+        pauses: QueuePauses,
         delete_unbound: DeleteUnbound,
         dead_letter_check: DeadLetterCheck,
         events: EventLog,
@@ -95,7 +97,7 @@ class PersistentSessions:
         self._leader = SessionLeader(cluster, router, self._delete_ended, tasks)
         self._calls = SessionCalls(router, self._leader)
         self._context = SessionContext(
-            router, self._calls, publisher, tasks, cluster.time.now_ms, read_ahead
+            router, self._calls, publisher, tasks, cluster.time.now_ms, read_ahead, pauses
         )
         self._receipts = ReceiptStore(self._context, steps, copies, cluster.platform.random)
         self.users = UserSessions(

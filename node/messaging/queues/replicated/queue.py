@@ -192,7 +192,7 @@ class ReplicatedQueue:
     async def has_more_for(self, source: MessageSource, receiver: PushReceiver) -> bool:
         """Also counts the messages that the leader has leased but the source has yet to get."""
         leasing = cast(LeasingSource, source)
-        if leasing.is_standby(receiver):
+        if leasing.is_standby(receiver) or leasing.is_held_back():
             return False
         session_id, leased_before = leasing.leased
         call = BrokerCall()

@@ -1,0 +1,1 @@
+"""Checks pauses and rate limits of queues."""
