@@ -33,7 +33,8 @@ from node.base.counters import Histogram, NodeCounters
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, check_within
 from node.base.rpc.fan_out import ask_each
-from node.base.work.pace import paced
+from node.base.work.pace import paced, pause_if_due
+from node.base.work.steps import slices
 from node.delivery.subscriptions.readings import InstanceReader
 from node.store.metadata.partition_router import PartitionRouter, full_name
 from node.store.metadata.topics.model import Topic
@@ -281,6 +282,26 @@ class AdminStatistics:
         rights."""
         cached = await self.sample(self._live_node_ids(), Deadline.of(call))
         return await _kept(cached.sample.subscriptions, lambda one: one.name in names)
+
+    async def subscriptions_of(
+        self, topics: set[str], call: Call
+    ) -> dict[tuple[str, str | None], pb.SubscriptionStatistics]:
+        """Returns the sampled subscriptions of at least these topics, by topic and name, whatever
+        the caller's rights."""
+        if not topics:
+            return {}
+        node_ids = self._live_node_ids()
+        sample = (await self.sample(node_ids, Deadline.of(call))).sample
+        parts = [sample]
+        if sample.totals.unreported_partitions:
+            for names in slices(sorted(topics), ITEMS_MAX // 2):
+                parts.append(await self._sample_omitted(set(names), sample, node_ids, call))
+        found: dict[tuple[str, str | None], pb.SubscriptionStatistics] = {}
+        for part in parts:
+            for some in slices(part.subscriptions, ITEMS_MAX):
+                found.update({(one.topic, one.name): one for one in some})
+                await pause_if_due()
+        return found
 
     async def _counters_of(self, node_id: int) -> pb.NodeStatistics | pb.UnreachableNode:
         if not self.cluster.is_alive(node_id):

@@ -18,6 +18,7 @@ from node.api.admin.ranking import Ranking
 from node.api.auth.permissions import Action, Permission
 from node.api.consent.guard import RequireConsent
 from node.api.context import RequestContext
+from node.api.queues.census import QueueCensus, QueueTotals
 from node.api.queues.listing import QueueListing
 from node.api.queues.named_queues import NamedQueueApi
 from node.base.rpc.errors import RequestRefused
@@ -32,7 +33,7 @@ from quorumq.v1 import queues_pb2
 from quorumq.v1.admin_pb2 import SubscriptionConfig
 from quorumq.v1.queues_pb2 import DeleteQueueRequest
 
-__all__ = ["Queue", "QueueApi", "QueueChange", "QueueSpec"]
+__all__ = ["Queue", "QueueApi", "QueueChange", "QueueSpec", "QueueTotals"]
 
 
 class QueueApi(NamedQueueApi):
@@ -56,6 +57,7 @@ class QueueApi(NamedQueueApi):
         self._declarations = service.declarations
         self._directory = service.declarations.directory
         self._ranking = ranking
+        self._census = QueueCensus(service, held_space.statistics)
         # Listing needs no permission, because it omits the queues that the caller may not see.
         self.list_queues = admission.query("ListQueues", self._list, lambda *_: ())
 
@@ -77,6 +79,25 @@ class QueueApi(NamedQueueApi):
             }
             infos = sorted(infos, key=lambda info: ranks[info.namespace, info.name])
         return queues_pb2.ListQueuesResponse(queues=infos, next_page_token=token)
+
+    async def names(
+        self, namespace: str | None, context: RequestContext
+    ) -> Sequence[tuple[str, str]]:
+        """Returns the namespace and name of each queue that `list_queues` would describe. None
+        stands for all namespaces. The scope must be one that `is_surveyed`."""
+        with AS_REFUSALS, await self._admission.admit("ListQueues", context):
+            await self._declarations.refresh(context)
+            scope = namespace and context.resolve_namespace(namespace)
+            return await self._census.names(scope, context)
+
+    async def totals(
+        self, namespace: str | None, context: RequestContext
+    ) -> dict[str, QueueTotals]:
+        """Sums the queues that `names` returns, by namespace."""
+        with AS_REFUSALS, await self._admission.admit("ListQueues", context):
+            await self._declarations.refresh(context)
+            scope = namespace and context.resolve_namespace(namespace)
+            return await self._census.totals(scope, context)
 
     def is_down(self, name: str, context: RequestContext, namespace: str = "") -> bool:
         """Tells a queue that has no leader from one whose counts are only late."""

@@ -11,14 +11,21 @@ from collections import OrderedDict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import lru_cache
+from typing import NamedTuple
 
 from node.store.metadata.catalog import TopicCatalog
-from node.store.metadata.objects.model import QUEUE_KIND
+from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
 from node.store.metadata.policies.subjects import definition_of
 from node.store.metadata.public_rows import cached_topic_config
 from node.store.metadata.subscription_names import subscription_name
 from node.store.metadata.topics import subscription_settings
-from node.store.metadata.topics.model import STREAM_PLACEHOLDER, SubscriptionKind, namespace_of
+from node.store.metadata.topics.model import (
+    STREAM_PLACEHOLDER,
+    Subscription,
+    SubscriptionKind,
+    Topic,
+    namespace_of,
+)
 from node.store.metadata.topics.names import unescape
 from node.v1.objects_pb2 import QueueDefinition
 from quorumq.v1 import admin_pb2 as pb
@@ -52,6 +59,23 @@ class NamedQueue:
     @property
     def is_stream(self) -> bool:
         return self.subscription == STREAM_PLACEHOLDER
+
+
+class QueueAddress(NamedTuple):
+    """Names a queue and what stores it. `subscription` is None for a stream queue."""
+
+    key: str
+    namespace: str
+    name: str
+    topic: str
+    subscription: str | None
+
+
+class _QueueRows(NamedTuple):
+    name: str
+    topic: Topic
+    subscription: Subscription
+    stored: StoredObject | None
 
 
 class QueueDirectory:
@@ -110,7 +134,14 @@ class QueueDirectory:
             (one.name for one in self.of_topic(topic) if one.subscription == subscription), ""
         )
 
-    def _build(self, key: str) -> NamedQueue | None:
+    def address_of(self, key: str) -> QueueAddress | None:
+        """Is cheaper than `get`, and leaves the cache to the queues that are in use."""
+        if (rows := self._rows_of(key)) is None:
+            return None
+        subscription = None if rows.subscription.is_placeholder else rows.subscription.name
+        return QueueAddress(key, namespace_of(key), rows.name, rows.topic.name, subscription)
+
+    def _rows_of(self, key: str) -> _QueueRows | None:
         catalog = self._catalog
         stored = catalog.object_by_name(QUEUE_KIND, key)
         if stored is None:
@@ -123,11 +154,15 @@ class QueueDirectory:
             return None
         if row.kind is not SubscriptionKind.QUEUE and not row.is_placeholder:
             return None
-        definition = definition_of(stored) if stored else QueueDefinition()
         # A restore may have renamed the queue, so the stored name serves only hashed keys.
-        name = unescape(key.partition("/")[2]) or definition.name
-        if not name:
+        name = unescape(key.partition("/")[2]) or (definition_of(stored).name if stored else "")
+        return _QueueRows(name, topic, row, stored) if name else None
+
+    def _build(self, key: str) -> NamedQueue | None:
+        if (rows := self._rows_of(key)) is None:
             return None
+        name, topic, row, stored = rows
+        definition = definition_of(stored) if stored else QueueDefinition()
         # Such a subscription is a queue even without an object, so it must go with the queue.
         is_implicit_queue = (topic.name, row.name) == (key, SUBSCRIPTION)
         return NamedQueue(

@@ -5,7 +5,6 @@ from __future__ import annotations
 from node.api.auth.permissions import Action, Permission
 from node.base.config import PROTOCOLS
 from node.base.config.values import port_of
-from node.base.work.steps import slices
 from node.protocols.amqp.arguments import DECLARABLE_TYPES
 from node.protocols.amqp.handshake import PRODUCT, RABBITMQ_VERSION, node_name
 from node.protocols.http.exchange import JsonReply
@@ -17,10 +16,8 @@ from node.protocols.http.rabbitmq.exchanges import all_exchanges
 from node.protocols.http.rabbitmq.queues import totals_of
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.admin_pb2 import GetStatisticsRequest
-from quorumq.v1.queues_pb2 import QueueInfo
 from quorumq.v1.security_pb2 import WhoAmIRequest
 
-_TOPICS_PER_CALL = 500
 _FEATURE_FLAGS = {
     "implicit_default_bindings": "Every queue is bound to the default exchange",
     "quorum_queue": "Queues are replicated with Raft",
@@ -100,12 +97,12 @@ async def who_am_i(call: ManagementCall) -> JsonReply:
 async def _overview_totals(call: ManagementCall) -> JsonObject:
     connections = await all_connections(call)
     are_listed = not call.has_many_queues
-    queues = await call.queues() if are_listed else []
-    uncounted_namespaces = await add_sampled_counts(call, queues)
-    has_totals = are_listed and not uncounted_namespaces
+    totals = [*(await call.api.queues.totals(None, call.context)).values()] if are_listed else []
+    has_totals = are_listed and all(one.is_complete for one in totals)
+    queue_count = sum(one.queues for one in totals)
     rates = [connection.rates for connection in connections]
     return {
-        "queue_totals": totals_of(queues) if has_totals else {},
+        "queue_totals": totals_of(totals) if has_totals else {},
         "message_stats": {
             "publish_details": {"rate": sum((one.published_messages for one in rates), 0.0)},
             "deliver_get_details": {"rate": sum((one.delivered_messages for one in rates), 0.0)},
@@ -114,31 +111,10 @@ async def _overview_totals(call: ManagementCall) -> JsonObject:
             "connections": len(connections),
             "channels": sum(connection.channel_count for connection in connections),
             "consumers": sum(connection.consumer_count for connection in connections),
-            "queues": len(queues) if are_listed else call.api.queues.shared_count(),
+            "queues": queue_count if are_listed else call.api.queues.shared_count(),
             "exchanges": len(await all_exchanges(call)),
         },
     }
-
-
-async def add_sampled_counts(call: ManagementCall, queues: list[QueueInfo]) -> set[str]:
-    """Fills in the queues' message counts. They come from the cluster's sampled statistics, because
-    a monitoring probe must not wake every queue.
-
-    Returns the namespaces that have a queue whose counts are unknown.
-    """
-    exclusive = (queue for queue in queues if not queue.topic)
-    uncounted = {queue.namespace for queue in exclusive if not queue.HasField("ready_messages")}
-    by_subscription = {(queue.topic, queue.subscription): queue for queue in queues if queue.topic}
-    topics = sorted({topic for topic, _ in by_subscription})
-    for part in slices(topics, _TOPICS_PER_CALL):
-        request = GetStatisticsRequest(topics=part, max_items=2 * _TOPICS_PER_CALL)
-        for sample in (await call.api.admin.get_statistics(request, call.context)).subscriptions:
-            if (queue := by_subscription.get((sample.topic, sample.name))) is not None:
-                queue.ready_messages = sample.backlog_records
-                queue.unacknowledged_messages = sample.leased_records
-                if sample.is_partial:
-                    uncounted.add(queue.namespace)
-    return uncounted
 
 
 def wants_counts(call: ManagementCall, *fields: str) -> bool:

@@ -1,7 +1,8 @@
 """Serves /api/queues.
 
 A queue's JSON object has three parts: its settings from the catalog, the nodes of its replicas, and
-its counts. Only its leader knows the counts, so a paged list asks only for those of its page.
+its counts. Only its leader knows the counts, so a paged list asks only for those of its page. If it
+is sorted by name, it also reads only the settings of its page.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cache, lru_cache, partial
 
+from node.api.queues.calls import QueueTotals
 from node.api.topics.topology import Topic
 from node.base.rpc.paging import PAGE_SIZE_MAX
 from node.base.work.pace import paced
@@ -34,6 +36,7 @@ from quorumq.v1.policies_pb2 import Policy
 
 TOTALS = ("messages", "messages_ready", "messages_unacknowledged")
 _COUNT_FIELDS = (*TOTALS, "messages_delayed", "consumers", "message_stats", "state")
+_NAME_ORDERS = ("", "name", "vhost")
 _NODE_FIELDS = ("node", "leader", "members", "online")
 
 # Returns the effective definition for a namespace, a policy's name and an operator policy's name.
@@ -56,6 +59,11 @@ async def list_queues(call: ManagementCall) -> JsonReply:
         # Without a deadline, each part of a long list gets the broker's default time.
         call.exchange.context = replace(call.context, deadline=None)
     is_paged = "page" in call.query
+    if is_paged and call.query.get("sort", "") in _NAME_ORDERS and not call.has_many_queues:
+        names = await call.api.queues.names(call.namespace or None, call.context)
+        vhost = cache(vhost_of)
+        items = [{"name": name, "vhost": vhost(namespace)} for namespace, name in names]
+        return await listing.listed(call, items, partial(_describe, call))
     # The name filter applies only to paged lists. The broker can apply a plain text early.
     is_searched = is_paged and not call.is_set("use_regex")
     are_counted = _wants_counts(call) and not is_paged
@@ -117,12 +125,10 @@ async def purge_queue(call: ManagementCall) -> JsonReply:
     return no_content(headers={"Warning": warnings} if warnings else None)
 
 
-def totals_of(infos: Sequence[pb.QueueInfo]) -> JsonObject:
-    ready = sum(info.ready_messages for info in infos)
-    held = sum(info.unacknowledged_messages for info in infos)
-    dead_letters = sum(
-        info.account.waiting_dead_letters - info.account.kept_dead_letters for info in infos
-    )
+def totals_of(parts: Sequence[QueueTotals]) -> JsonObject:
+    ready = sum(part.ready_messages for part in parts)
+    held = sum(part.unacknowledged_messages for part in parts)
+    dead_letters = sum(part.departing_messages for part in parts)
     return dict(zip(TOTALS, (ready + held + dead_letters, ready, held), strict=True))
 
 
@@ -141,6 +147,17 @@ def _wants_counts(call: ManagementCall) -> bool:
     return not are_disabled and listing.wants(call, _COUNT_FIELDS)
 
 
+async def _describe(call: ManagementCall, items: list[JsonObject]) -> None:
+    """Completes items that have only a name, and removes those whose queues are gone by now."""
+    queues = await _with_infos(call, items, with_counts=_wants_counts(call))
+    definitions = await _definitions(call, [info for _, info in queues])
+    async for item, info in paced(queues):
+        item |= _settings(info, definitions)
+    infos = {_key_of(item): info for item, info in queues}
+    items[:] = [item for item in items if _key_of(item) in infos]
+    await _complete(call, infos, items, are_counted=True)
+
+
 async def _complete(
     call: ManagementCall,
     infos: dict[_Key, pb.QueueInfo],
@@ -153,14 +170,17 @@ async def _complete(
     if listing.wants(call, _NODE_FIELDS):
         await _add_nodes(call, queues)
     if _wants_counts(call):
-        await _add_counts(call, queues if are_counted else await _with_counts(call, items))
+        counted = queues if are_counted else await _with_infos(call, items, with_counts=True)
+        await _add_counts(call, counted)
 
 
-async def _with_counts(call: ManagementCall, items: list[JsonObject]) -> list[_Listed]:
+async def _with_infos(
+    call: ManagementCall, items: list[JsonObject], *, with_counts: bool
+) -> list[_Listed]:
     by_name = {_key_of(item): item for item in items}
     queues = []
     for names in slices(sorted({name for _, name in by_name}), PAGE_SIZE_MAX):
-        request = pb.ListQueuesRequest(names=names, with_counts=True, **call.scope)
+        request = pb.ListQueuesRequest(names=names, with_counts=with_counts, **call.scope)
         for info in await call.all_pages(call.api.queues.list_queues, request, "queues"):
             key = vhost_of(info.namespace), info.name
             if key in by_name:  # The name may also exist in other virtual hosts.
@@ -253,7 +273,9 @@ def _declaration(serialized: bytes) -> JsonObject:
 
 
 def _counts(info: pb.QueueInfo) -> JsonObject:
-    counts = totals_of([info]) | {"state": "running", "messages_delayed": info.delayed_messages}
+    total = QueueTotals()
+    total.add(info)
+    counts = totals_of([total]) | {"state": "running", "messages_delayed": info.delayed_messages}
     if info.HasField("consumers"):
         counts["consumers"] = info.consumers
     if info.HasField("activity"):

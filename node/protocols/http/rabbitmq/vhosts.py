@@ -6,9 +6,8 @@ queues but no stored `VirtualHost` settings. `call.namespace` is empty if the pa
 
 from __future__ import annotations
 
-from collections import defaultdict
-
 from node.api.context import DEFAULT_NAMESPACE
+from node.api.queues.calls import QueueTotals
 from node.api.virtual_host_rules import LIMITS
 from node.base.rpc.errors import bad_request
 from node.protocols.amqp.arguments import QUEUE_TYPES
@@ -19,10 +18,9 @@ from node.protocols.http.json_input import JsonObject
 from node.protocols.http.rabbitmq import listing
 from node.protocols.http.rabbitmq.call import ManagementCall, missing, no_content, tags_of
 from node.protocols.http.rabbitmq.exchanges import all_exchanges
-from node.protocols.http.rabbitmq.overview import add_sampled_counts, wants_counts
+from node.protocols.http.rabbitmq.overview import wants_counts
 from node.protocols.http.rabbitmq.queues import TOTALS, totals_of
 from node.v1.virtual_hosts_pb2 import PutVirtualHostRequest, VirtualHost
-from quorumq.v1.queues_pb2 import QueueInfo
 
 
 async def find_hosts(call: ManagementCall) -> list[VirtualHost]:
@@ -95,18 +93,19 @@ async def _items(call: ManagementCall) -> list[JsonObject]:
     many to list, or if the counts of one are unknown."""
     hosts = {host.namespace: host for host in await require_hosts(call)}
     with_counts = wants_counts(call, *TOTALS) and not call.has_many_queues
-    queues: dict[str, list[QueueInfo]] = defaultdict(list)
-    listed = [] if call.has_many_queues else await call.queues()
-    uncounted = await add_sampled_counts(call, listed) if with_counts else set()
-    for queue in listed:
-        queues[queue.namespace].append(queue)
-    namespaces = await _shown_namespaces(call, in_use=[*hosts, *queues])
+    scope = call.namespace or None
+    totals = await call.api.queues.totals(scope, call.context) if with_counts else {}
+    in_use = [*hosts, *totals]
+    if not (with_counts or call.has_many_queues):
+        in_use += (namespace for namespace, _ in await call.api.queues.names(scope, call.context))
+    namespaces = await _shown_namespaces(call, in_use)
 
     def item_of(namespace: str) -> JsonObject:
         metadata = metadata_of(hosts.get(namespace) or VirtualHost())
         item = {"name": vhost_of(namespace), **metadata, "metadata": metadata, "tracing": False}
-        if with_counts and namespace not in uncounted:
-            item |= totals_of(queues[namespace])
+        total = totals.get(namespace, QueueTotals())
+        if with_counts and total.is_complete:
+            item |= totals_of([total])
         return item
 
     return await call.convert(len(namespaces), lambda: [*map(item_of, namespaces)])
