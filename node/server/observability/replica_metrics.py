@@ -6,7 +6,7 @@ at most PARTITIONS_SHOWN_MAX of them. If the shared topics are too many to read 
 in use and those with the largest backlogs are read. These keep changing, so one has its own series
 only with NAMED_BACKLOG_MIN records, or with one that has waited for NAMED_AGE_MS_MIN.
 
-Reading thousands of replicas takes about 0.2 s, so it yields to the event loop regularly.
+A node may hold thousands of replicas, so the reading yields to the event loop regularly.
 """
 
 from __future__ import annotations
@@ -14,6 +14,8 @@ from __future__ import annotations
 import heapq
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from operator import itemgetter
+from typing import NamedTuple
 
 from prometheus_client.core import Metric
 
@@ -21,7 +23,7 @@ from cluster.api import Cluster, Group
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.base.rpc.call import Deadline
 from node.base.work.pace import in_turns, paced, pause_if_due
-from node.base.work.steps import Steps
+from node.base.work.steps import Steps, slices
 from node.delivery.subscriptions.readings import (
     READING_S,
     InstanceReader,
@@ -83,7 +85,19 @@ _RANKED_TOPIC_GAUGES = (
 )
 _LEADERLESS = "Partitions of the topic, on any node, of which this node knows no leader."
 
+_NO_SUMS = dict.fromkeys((*_TOPIC_GAUGES, "unread"), 0)
+_TOPICS_PER_STEP = 200
+
 STALLED_TOPICS_MAX = 200
+
+
+class _GroupFigures(NamedTuple):
+    """Holds what the partitions of one Raft group have in common."""
+
+    uncommitted: int
+    unapplied: int
+    is_leader: bool
+    replicas_at_work: int  # 0 unless it is led here
 
 
 async def replica_metrics(
@@ -115,7 +129,8 @@ class _Scrape:
         self._leaderless = leaderless
         self._groups: Counter[str] = Counter()  # by the keys of _GROUP_GAUGES
         # By topic name, and then by the keys of _TOPIC_GAUGES.
-        self._topics: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        self._topics = defaultdict[str, dict[str, int]](_NO_SUMS.copy)
+        self._figures: dict[Group, _GroupFigures] = {}
         self._partitions: dict[tuple[str, int], Group] = {}
         self._subscriptions = SubscriptionSums(catalog)
         self._transactions = _TransactionSums()
@@ -136,7 +151,8 @@ class _Scrape:
         name = topic.name if topic else f"#{local.topic}"
         self._partitions[name, local.partition] = local.raft
         reading = await self._read(topic, local) if topic and local.group.is_leader else None
-        await self._add_partition(name, topic, local.raft, reading)
+        self._add_partition(name, topic, local.raft, reading)
+        await pause_if_due()
         if local.store.leader_term:
             self._transactions.add_coordinator(local)
             await pause_if_due()
@@ -148,6 +164,7 @@ class _Scrape:
         topics = [topic for topic in await instances.select_topics() if topic.is_shared]
         topics += await instances.select_backlogged_topics()
         within = Deadline(READING_S)
+        are_all_named = is_surveyed(catalog)
         for topic in {topic.number: topic for topic in topics}.values():
             group_id = topic.group_ids[0]
             local = instances.router.led_here(group_id, loads=False)
@@ -156,13 +173,14 @@ class _Scrape:
             else:
                 local.store.count_deliveries()
                 reading = await self._read(topic, local)
-            has_own_series = is_surveyed(catalog) or self._stands_out(reading)
+            has_own_series = are_all_named or self._stands_out(reading)
             name = topic.name if has_own_series else OTHERS
             if (host := instances.router.instances.host(group_id)) is not None:
-                await self._add_partition(name, topic, host.raft, reading)
+                self._add_partition(name, topic, host.raft, reading)
                 if name != OTHERS:
                     self._partitions[name, 0] = host.raft
-            self._leaderless[name] += self._cluster.leader_of(catalog.host_of(group_id)) is None
+            is_leaderless = self._cluster.leader_of(catalog.host_of(group_id)) is None
+            self._leaderless[name] = self._leaderless.get(name, 0) + is_leaderless
             await pause_if_due()
 
     def _stands_out(self, reading: PartitionReading | None) -> bool:
@@ -193,19 +211,26 @@ class _Scrape:
         sums["commit_lag_max_entries"] = max(sums["commit_lag_max_entries"], uncommitted)
         sums["apply_lag_max_entries"] = max(sums["apply_lag_max_entries"], unapplied)
 
-    async def _add_partition(
+    def _figures_of(self, group: Group) -> _GroupFigures:
+        """Reads a group once, although a shared one has thousands of partitions."""
+        if group not in self._figures:
+            at_work = self._cluster.replicas_at_work(group) if group.is_leader else 0
+            self._figures[group] = _GroupFigures(*_lags(group), group.is_leader, at_work)
+        return self._figures[group]
+
+    def _add_partition(
         self, name: str, topic: Topic | None, group: Group, reading: PartitionReading | None
     ) -> None:
         sums = self._topics[name]
-        uncommitted, unapplied = _lags(group)
+        figures = self._figures_of(group)
         sums["replicas"] += 1
-        sums["commit_lag_entries"] += uncommitted
-        sums["apply_lag_entries"] += unapplied
-        if group.is_leader:
+        sums["commit_lag_entries"] += figures.uncommitted
+        sums["apply_lag_entries"] += figures.unapplied
+        if figures.is_leader:
             sums["leaders"] += 1
             sums["unread"] += reading is None
             factor = 0 if topic is None else topic.replication_factor
-            sums["under_replicated_partitions"] += self._cluster.replicas_at_work(group) < factor
+            sums["under_replicated_partitions"] += figures.replicas_at_work < factor
         if topic is not None and reading is not None:
             sums["backlog_records"] += reading.stored_records
             sums["backlog_bytes"] += reading.stored_bytes
@@ -213,7 +238,6 @@ class _Scrape:
             if reading.blocking is not None:
                 self._transactions.add_blocking(name, reading.blocking)
             self._subscriptions.add(name, topic, reading.subscriptions)
-        await pause_if_due()
 
     def limit_series(self) -> Steps[None]:
         """Moves the figures of whatever gets no series of its own to OTHERS."""
@@ -222,14 +246,16 @@ class _Scrape:
         yield from self._limit_leaderless()
 
     def _limit_topics(self) -> Steps[None]:
+        scores_of = itemgetter(*_RANKED_TOPIC_GAUGES)
         scores = {}
-        for name, sums in self._topics.items():
-            if name != OTHERS:
-                scores[name] = [sums[figure] for figure in _RANKED_TOPIC_GAUGES]
-                yield
+        for names in slices(list(self._topics), _TOPICS_PER_STEP):
+            scores.update({name: scores_of(self._topics[name]) for name in names if name != OTHERS})
+            yield
         shown = yield from most_notable(scores, TOPICS_SHOWN_MAX)
-        for name in scores.keys() - shown:
-            self._topics[OTHERS].update(self._topics.pop(name))
+        for names in slices(list(scores.keys() - shown), _TOPICS_PER_STEP):
+            rows = [self._topics.pop(name) for name in names]
+            for figure in _NO_SUMS:
+                self._topics[OTHERS][figure] += sum(map(itemgetter(figure), rows))
             yield
 
     def _limit_leaderless(self) -> Steps[None]:
@@ -241,9 +267,10 @@ class _Scrape:
         """
         is_connected = self._cluster.leader_of(CONTROLLER_GROUP_ID) is not None
         shown: Counter[str] = Counter()
-        for name, count in self._leaderless.items():
-            limit = 2 * TOPICS_SHOWN_MAX if count and is_connected else TOPICS_SHOWN_MAX
-            shown[name if len(shown) < limit else OTHERS] += count
+        for counts in slices(list(self._leaderless.items()), _TOPICS_PER_STEP):
+            for name, count in counts:
+                limit = 2 * TOPICS_SHOWN_MAX if count and is_connected else TOPICS_SHOWN_MAX
+                shown[name if len(shown) < limit else OTHERS] += count
             yield
         self._leaderless = shown
 

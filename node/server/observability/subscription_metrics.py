@@ -12,11 +12,12 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from operator import attrgetter
 
 from prometheus_client.core import Metric
 
 from node.base.work.pace import paced
-from node.base.work.steps import Steps
+from node.base.work.steps import Steps, slices
 from node.delivery.kafka_groups.locator import local_readers
 from node.delivery.subscriptions.readings import SubscriptionReading
 from node.partition.accounts.account import Cause
@@ -108,6 +109,7 @@ _TOTALS = {
     *_CAUSE_GAUGES,
 }
 _NO_BALANCE = Balance(0, 0, 0, 0, 0, {})
+_READINGS_PER_STEP = 100
 
 Labels = tuple[str, ...]  # the topic, the subscription, and perhaps a cause
 
@@ -170,19 +172,22 @@ class SubscriptionSums:
     def sum_up(self, now_ms: int) -> Steps[None]:
         """Chooses the subscriptions to show and computes the series, after the last `add`."""
         scores = {}
-        for labels, readings in self._readings.items():
-            topic, _ = labels
-            if topic != OTHERS:
-                scores[labels] = self._scores(labels, readings, now_ms)
-                yield
+        for some in slices(list(self._readings), _READINGS_PER_STEP):
+            for labels in some:
+                topic, _ = labels
+                if topic != OTHERS:
+                    scores[labels] = self._scores(labels, self._readings[labels], now_ms)
+            yield
         shown = yield from most_notable(scores, SUBSCRIPTIONS_SHOWN_MAX)
         self._series["consumers"].update(self._members)
+        others: list[SubscriptionReading] = []
         for labels, readings in self._readings.items():
             if labels in shown:
                 self._add_settings(labels, readings[0].row, now_ms)
-            for reading in readings:
-                self._add_reading(labels if labels in shown else (OTHERS, OTHERS), reading, now_ms)
-                yield
+                yield from self._add_readings(labels, readings, now_ms)
+            else:
+                others += readings
+        yield from self._add_readings((OTHERS, OTHERS), others, now_ms)
 
     def _scores(
         self, labels: Labels, readings: list[SubscriptionReading], now_ms: int
@@ -248,20 +253,30 @@ class SubscriptionSums:
         if topic in self._passive_topics:
             self._series["passive"][labels] = 1
 
-    def _add_reading(self, labels: Labels, reading: SubscriptionReading, now_ms: int) -> None:
-        for name in _SUMS:
-            self._series[name][labels] += getattr(reading.progress, name)
-        age_ms = 0 if reading.oldest_at_ms is None else now_ms - reading.oldest_at_ms
-        self._raise_to("oldest_unsettled_seconds", labels, age_ms / 1000)
-        if reading.is_polled:
-            self._series["polled"][labels] = 1
-        if reading.consumers is not None or reading.members:
-            self._raise_to("consumers", labels, reading.consumers or reading.members)
-        self._add_balance(labels, reading.balance or _NO_BALANCE)
+    def _add_readings(
+        self, labels: Labels, readings: list[SubscriptionReading], now_ms: int
+    ) -> Steps[None]:
+        """Sums one figure of many readings at a time, because OTHERS may have thousands."""
+        for some in slices(readings, _READINGS_PER_STEP):
+            progresses = [one.progress for one in some]
+            for name in _SUMS:
+                self._series[name][labels] += sum(map(attrgetter(name), progresses))
+            ages_ms = [now_ms - one.oldest_at_ms for one in some if one.oldest_at_ms is not None]
+            self._raise_to("oldest_unsettled_seconds", labels, max(ages_ms, default=0) / 1000)
+            if any(one.is_polled for one in some):
+                self._series["polled"][labels] = 1
+            if counted := [one for one in some if one.consumers is not None or one.members]:
+                consumers = max(one.consumers or one.members for one in counted)
+                self._raise_to("consumers", labels, consumers)
+            balances = [one.balance for one in some if one.balance is not None]
+            for name in _ACCOUNT_SUMS:  # Errors of opposite signs must not cancel out.
+                figures = map(attrgetter(name), balances)
+                self._series[f"{name}_records"][labels] += sum(map(abs, figures))
+            for balance in balances:
+                self._add_causes(labels, balance)
+            yield
 
-    def _add_balance(self, labels: Labels, balance: Balance) -> None:
-        for name in _ACCOUNT_SUMS:  # Errors of opposite signs must not cancel out.
-            self._series[f"{name}_records"][labels] += abs(getattr(balance, name))
+    def _add_causes(self, labels: Labels, balance: Balance) -> None:
         for (cause, is_dead_letter), (records, at_ms) in sorted(balance.totals.items()):
             with_cause = (*labels, Cause(cause).name.lower())
             if is_dead_letter:
