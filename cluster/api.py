@@ -20,7 +20,7 @@ from cluster.calls import PeerCalls, PeerMethod, peer_method
 from cluster.claims import Claims, MistakenFounding
 from cluster.cluster_time import NO_JUMP, ClusterTime, IgnoredJump, SavedTime
 from cluster.controller import commands as c
-from cluster.controller.access import ControllerAccess, ControllerUnavailable
+from cluster.controller.access import ControllerAccess
 from cluster.controller.apply_members import refuse_worker
 from cluster.controller.catalog import Catalog
 from cluster.controller.codec import Codec
@@ -36,6 +36,7 @@ from cluster.controller.tables import Changes
 from cluster.disk_health import DiskHealth
 from cluster.divergence import Conflict, stored_entry
 from cluster.duplicates import DuplicateNode, Duplicates
+from cluster.errors import ControllerUnavailable, ProposalLost, ProposalOutcomeUnknown
 from cluster.founding import GREET, REGISTER, Founding, Membership, announced, check_registrant
 from cluster.group import OF_ONE_GROUP, Group
 from cluster.hand_over import hand_over_leaderships
@@ -68,7 +69,6 @@ from cluster.load import LoadMeter
 from cluster.member_directory import MemberDirectory
 from cluster.old_catalog import raise_old_catalog
 from cluster.old_releases import PeerTooOld
-from cluster.proposals import ProposalLost, ProposalOutcomeUnknown
 from cluster.raft.configuration import Configuration
 from cluster.raft.errors import NotLeader, RaftRefused, Throttled, Transferring
 from cluster.raft.state import RaftOptions, RandomSource

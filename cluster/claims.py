@@ -22,8 +22,9 @@ from dataclasses import replace
 
 from cluster.calls import peer_method
 from cluster.controller import commands as c
-from cluster.controller.access import ControllerAccess, ControllerUnavailable
+from cluster.controller.access import ControllerAccess
 from cluster.controller.model import Member
+from cluster.errors import ControllerUnavailable
 from cluster.founding import Founding, Membership
 from cluster.host import Host
 from cluster.identity import CLAIM_METHOD

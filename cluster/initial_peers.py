@@ -23,7 +23,8 @@ from collections.abc import Callable, Mapping
 
 from cluster.calls import PeerCalls
 from cluster.controller import commands as c
-from cluster.controller.access import ControllerAccess, ControllerUnavailable
+from cluster.controller.access import ControllerAccess
+from cluster.errors import ControllerUnavailable
 from cluster.founding import GREET
 from cluster.interfaces import PeerError
 from cluster.registration import NotAMember

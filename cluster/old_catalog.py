@@ -19,8 +19,9 @@ from dataclasses import fields, replace
 
 from cluster import features
 from cluster.controller import commands as c
-from cluster.controller.access import ControllerAccess, ControllerUnavailable
+from cluster.controller.access import ControllerAccess
 from cluster.controller.model import Member
+from cluster.errors import ControllerUnavailable
 from cluster.founding import GREET, announced
 from cluster.host import Host
 from cluster.old_releases import PeerTooOld, refuse_old_node

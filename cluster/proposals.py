@@ -19,6 +19,7 @@ from collections.abc import Callable
 from typing import Any
 
 from cluster.buffers import Encoded
+from cluster.errors import ProposalLost, ProposalOutcomeUnknown
 from cluster.raft.core import RaftCore
 from cluster.raft.messages import Entry
 
@@ -28,14 +29,6 @@ Merge = Callable[[list[Any]], tuple[Encoded, object]]
 MERGED_COMMANDS_MAX = 64
 
 _Waiter = asyncio.Future[object]
-
-
-class ProposalLost(Exception):
-    """Another entry was committed in this proposal's place, so it is certainly not stored."""
-
-
-class ProposalOutcomeUnknown(Exception):
-    """This replica cannot determine whether the proposal is or will be stored."""
 
 
 class Proposals:

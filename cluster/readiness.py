@@ -13,9 +13,10 @@ from __future__ import annotations
 import asyncio
 
 from cluster.calls import peer_method
-from cluster.controller.access import ControllerAccess, ControllerUnavailable
+from cluster.controller.access import ControllerAccess
 from cluster.controller.losses import is_lost, names_of
 from cluster.controller.model import CONTROLLER_GROUP_ID, CatalogGroup, Replica
+from cluster.errors import ControllerUnavailable
 from cluster.host import Host
 from cluster.interfaces import PeerError
 from cluster.v1 import calls_pb2 as pb

@@ -21,9 +21,10 @@ from contextlib import suppress
 from google.protobuf.empty_pb2 import Empty
 
 from cluster.calls import PeerMethod, R, peer_method
-from cluster.controller.access import ControllerAccess, ControllerUnavailable
+from cluster.controller.access import ControllerAccess
 from cluster.controller.commands import NoteRecovery
 from cluster.controller.model import CONTROLLER_GROUP_ID, CatalogGroup
+from cluster.errors import ControllerUnavailable
 from cluster.group import Group
 from cluster.host import Host
 from cluster.interfaces import PeerError

@@ -12,8 +12,9 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from cluster.controller import commands as c
-from cluster.controller.access import ControllerAccess, ControllerUnavailable
+from cluster.controller.access import ControllerAccess
 from cluster.controller.model import CONTROLLER_GROUP_ID, Member, UnknownMachineVersion
+from cluster.errors import ControllerUnavailable
 from cluster.founding import REGISTER, Membership
 from cluster.host import Host
 from cluster.identity import is_from_empty_node

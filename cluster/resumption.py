@@ -17,9 +17,10 @@ from google.protobuf.empty_pb2 import Empty
 
 from cluster.calls import peer_method
 from cluster.controller import commands as c
-from cluster.controller.access import ControllerAccess, ControllerUnavailable
+from cluster.controller.access import ControllerAccess
 from cluster.controller.model import CONTROLLER_GROUP_ID, CatalogGroup
 from cluster.divergence import Conflict
+from cluster.errors import ControllerUnavailable
 from cluster.group import Group
 from cluster.host import Host
 from cluster.interfaces import PeerError

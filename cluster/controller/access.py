@@ -23,9 +23,9 @@ from cluster.controller.losses import is_lost, lost_with, names_of
 from cluster.controller.machine import CatalogMachine
 from cluster.controller.model import CONTROLLER_GROUP_ID, Member
 from cluster.controller.tables import Changes
+from cluster.errors import ControllerUnavailable, ProposalLost, ProposalOutcomeUnknown
 from cluster.host import Host
 from cluster.interfaces import PeerError
-from cluster.proposals import ProposalLost, ProposalOutcomeUnknown
 from cluster.raft.errors import RaftRefused
 from cluster.v1 import calls_pb2 as pb
 
@@ -37,10 +37,6 @@ _TOO_OLD = "the catalog is yet to be founded, or to be upgraded from an old rele
 _FOR_ANY_VERSION = c.Found, c.RegisterMember, c.SetCatalogMachineVersion, c.NoteRecovery
 
 Propose = Callable[[c.CatalogCommand], Awaitable[c.CatalogReply]]  # ControllerAccess.propose
-
-
-class ControllerUnavailable(Exception):
-    """No controller leader answered in time. The command may still take effect."""
 
 
 class ControllerAccess:

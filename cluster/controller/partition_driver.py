@@ -31,10 +31,11 @@ from google.protobuf.empty_pb2 import Empty
 
 from cluster.calls import peer_method
 from cluster.controller import commands as c
-from cluster.controller.access import ControllerUnavailable, Propose
+from cluster.controller.access import Propose
 from cluster.controller.catalog import Catalog
 from cluster.controller.model import CatalogGroup
 from cluster.controller.tables import Changes
+from cluster.errors import ControllerUnavailable
 from cluster.group import Group
 from cluster.host import Host
 from cluster.interfaces import PeerError

@@ -15,11 +15,12 @@ import asyncio
 import logging
 
 from cluster.controller import commands as c
-from cluster.controller.access import ControllerUnavailable, Propose
+from cluster.controller.access import Propose
 from cluster.controller.machine import CatalogMachine
 from cluster.controller.plan import ClusterView, plan
 from cluster.controller.plan_operations import plan_operations
 from cluster.controller.tables import Changes
+from cluster.errors import ControllerUnavailable
 from cluster.host import Host
 
 logger = logging.getLogger(__name__)

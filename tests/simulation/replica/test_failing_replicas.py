@@ -9,9 +9,9 @@ from random import Random
 import pytest
 
 from cluster.controller.model import CONTROLLER_GROUP_ID
+from cluster.errors import ProposalOutcomeUnknown
 from cluster.group import Group
 from cluster.host import Host
-from cluster.proposals import ProposalOutcomeUnknown
 from node.partition.commands import Append, Appended
 from node.server.observability.health import Health
 from node.store.replica import codec

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from cluster.proposals import ProposalLost, ProposalOutcomeUnknown
+from cluster.errors import ProposalLost, ProposalOutcomeUnknown
 from cluster.raft.errors import NotLeader
 from node.partition.commands import Append, Appended
 from node.store.replica import codec

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from cluster.proposals import ProposalLost, ProposalOutcomeUnknown
+from cluster.errors import ProposalLost, ProposalOutcomeUnknown
 from cluster.raft.errors import RaftRefused
 from node.partition.commands import (
     Append,

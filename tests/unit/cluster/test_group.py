@@ -10,8 +10,8 @@ from random import Random
 import pytest
 
 from cluster.catch_ups import CatchUps
+from cluster.errors import ProposalLost, ProposalOutcomeUnknown
 from cluster.interfaces import CatchUpChunk, CatchUpRequest
-from cluster.proposals import ProposalLost, ProposalOutcomeUnknown
 from cluster.raft.errors import NotLeader, RaftRefused
 from cluster.raft.messages import InstallSnapshot
 from cluster.snapshot import CatchUpFetcher
