@@ -227,16 +227,22 @@ class ClusterTime:
         nodes = {n: bases for n, (heard_ms, bases) in self._peers.items() if heard_ms >= oldest_ms}
         nodes[OWN] = _Bases(own.system_base_ms, own.base_ms, own.base_ms - own.unconfirmed_ms)
         # Of two clocks the earlier one wins, because a late time deletes data.
-        system_ms, self._base_ms, confirmed_ms = [
-            machine_median(dict(zip(nodes, values, strict=True)), self.machines)
-            for values in zip(*nodes.values(), strict=True)
-        ]
+        system_ms, self._base_ms, confirmed_ms = self._medians(nodes)
         self.ignored = self.ignored.updated(_as_jump_ms(system_ms - self._base_ms), self.now_ms())
         self.unconfirmed_ms = _as_jump_ms(self._base_ms - confirmed_ms)
         jump_ms = _as_jump_ms(system_ms - confirmed_ms) or self.unconfirmed_ms
         if _as_jump_ms(jump_ms - self.jump_ms):
             self._log(jump_ms)
         self.jump_ms = jump_ms
+
+    def _medians(self, nodes: dict[int, _Bases]) -> list[int]:
+        """Returns the median of each base. Unless a clock has jumped, the three are the same."""
+        columns = list(zip(*nodes.values(), strict=True))
+        medians = {
+            values: machine_median(dict(zip(nodes, values, strict=True)), self.machines)
+            for values in set(columns)
+        }
+        return [medians[values] for values in columns]
 
     def _log(self, jump_ms: int) -> None:
         if not jump_ms:

@@ -21,6 +21,8 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, TypeVar
 
+from node.base.background.timing import until_multiple_s
+
 logger = logging.getLogger(__name__)
 
 K = TypeVar("K")
@@ -429,8 +431,9 @@ async def watch_loop(counters: NodeCounters) -> None:
         interval_s = _IDLE_PROBE_S
         period_began_at, cpu_s = loop.time(), time.thread_time()
         while True:
-            due = loop.time() + interval_s
-            await asyncio.sleep(interval_s)
+            pause_s = until_multiple_s(interval_s)
+            due = loop.time() + pause_s
+            await asyncio.sleep(pause_s)
             if (period_s := loop.time() - period_began_at) >= _BUSY_PERIOD_S:
                 is_busy = time.thread_time() - cpu_s > _BUSY_SHARE * period_s
                 interval_s = _LOOP_PROBE_S if is_busy else _IDLE_PROBE_S

@@ -57,6 +57,17 @@ def every(interval_s: float, *, at_once: bool = False) -> AsyncIterator[int]:
     return _Ticks(interval_s, at_once)
 
 
+def until_multiple_s(interval_s: float) -> float:
+    """Returns the time until the loop's clock next reaches a multiple of the interval.
+
+    Most of the cost of a short periodic task is waking the process. Tasks that sleep this long
+    share their wake-ups, if one's interval is a multiple of the other's.
+    """
+    left_s = interval_s - asyncio.get_running_loop().time() % interval_s
+    # A timer may fire slightly early, and must not fire again for the same multiple.
+    return left_s if left_s > interval_s / 10 else left_s + interval_s
+
+
 async def retry(
     attempt: Callable[[], Awaitable[T]],
     deadline: Deadline | None = None,

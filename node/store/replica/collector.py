@@ -7,12 +7,14 @@ number of objects has grown by a quarter.
 
 from __future__ import annotations
 
+import asyncio
 import gc
 from collections.abc import Callable
 
-from node.base.background.timing import every
+from node.base.background.timing import until_multiple_s
 
 CHECK_INTERVAL_S = 0.1
+_IDLE_INTERVAL_S = 1.0  # after a check that has found no new replica
 _REPLICAS_PER_FREEZE = 200  # collecting this many takes 5 ms
 
 
@@ -28,7 +30,11 @@ def spare() -> None:
 async def spare_replicas(opened: Callable[[], int]) -> None:
     """Calls `spare` as replicas are opened, until cancelled. `opened` returns their total."""
     spared = 0
-    async for _ in every(CHECK_INTERVAL_S, at_once=True):
+    seen = -1
+    while True:
         if opened() - spared >= _REPLICAS_PER_FREEZE:
             spared = opened()
             spare()
+        is_idle = opened() == seen
+        seen = opened()
+        await asyncio.sleep(until_multiple_s(_IDLE_INTERVAL_S) if is_idle else CHECK_INTERVAL_S)

@@ -19,7 +19,7 @@ from typing import Protocol
 
 from cluster.space import SpaceAccount
 from cluster.tasks import TaskGroup
-from node.base.background.timing import every
+from node.base.background.timing import until_multiple_s
 from node.store.storage.disk_forecast import DiskForecast
 from node.store.storage.encryption import Encryption
 from node.store.storage.set_aside import SetAsideData
@@ -74,6 +74,7 @@ class DiskWatch:
     def __post_init__(self) -> None:
         self._handover_at = 0.0
         self._forecast = DiskForecast()
+        self._filled = asyncio.Event()  # It is set while the disk is `full`.
         self.full = False
         self.free_bytes = self._disk.disk_free_bytes()
 
@@ -91,8 +92,18 @@ class DiskWatch:
     async def run(self) -> None:
         """Polls in separate tasks, because the disk can fill during a handover."""
         async with TaskGroup("disk watch") as tasks:
-            tasks.start(_poll(self.check_space), name="room")
-            tasks.start(_poll(self.hand_over_if_full), name="handover")
+            tasks.start(self._poll_space(), name="room")
+            tasks.start(self._hand_over_while_full(), name="handover")
+
+    async def _poll_space(self) -> None:
+        while True:
+            await self.check_space()
+            await asyncio.sleep(until_multiple_s(_INTERVAL_S))
+
+    async def _hand_over_while_full(self) -> None:
+        while await self._filled.wait():
+            await self.hand_over_if_full()
+            await asyncio.sleep(_INTERVAL_S)
 
     async def check_space(self) -> None:
         self.free_bytes = self._disk.disk_free_bytes()
@@ -100,6 +111,7 @@ class DiskWatch:
         unclaimed_bytes = self.free_bytes - self.space.incoming_bytes()
         if not self.full and unclaimed_bytes < self.disk_free_bytes_min:
             self.full = True
+            self._filled.set()
             self.set_disk_full(True, self.space.reserve_bytes())
             self.set_avoids_leadership(True)
             logger.error(
@@ -110,6 +122,7 @@ class DiskWatch:
             self._handover_at = 0.0
         elif self.full and unclaimed_bytes >= self.disk_free_bytes_min * _HYSTERESIS:
             self.full = False
+            self._filled.clear()
             self.set_disk_full(False, 0)
             self.set_avoids_leadership(False)
             logger.warning(
@@ -124,8 +137,3 @@ class DiskWatch:
         if self.full and now() >= self._handover_at:
             await self.hand_over()
             self._handover_at = now() + _HANDOVER_INTERVAL_S
-
-
-async def _poll(check: Callable[[], Awaitable[None]]) -> None:
-    async for _ in every(_INTERVAL_S, at_once=True):
-        await check()

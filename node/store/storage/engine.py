@@ -55,6 +55,7 @@ _log = logging.getLogger(__name__)
 # A thread that released the GIL waits this long to regain it from a busy event loop. With Python's
 # default of 5 ms, a busy loop limited syncs to 161 per second.
 _SWITCH_INTERVAL_S = 0.0005
+_IDLE_SAMPLE_INTERVAL_S = 1.0  # Without writes, no backlog builds up.
 _SAMPLE_INTERVAL_S = 0.05
 _BULK_BATCH_BYTES = 32 << 10
 
@@ -122,6 +123,7 @@ class RocksEngine:
         self._memtable_began_at = 0.0
         self._pressure = 0.0
         self._pressure_sampled_at = 0.0
+        self._pressure_commit_number = 0  # when it was sampled
         self._available_bytes = 0
         self._space_sampled_at = 0.0
         self.recovered_number = mark.number
@@ -310,10 +312,14 @@ class RocksEngine:
 
     @property
     def pressure(self) -> float:
-        """Reaches 1.0 at half the backlog at which RocksDB stalls. It is cached for 50 ms."""
+        """Reaches 1.0 at half the backlog at which RocksDB stalls. It is cached for 50 ms, or
+        longer while it is 0 and nothing is written."""
         now = time.monotonic()
-        if now - self._pressure_sampled_at >= _SAMPLE_INTERVAL_S and not self._closed:
+        is_idle = not self._pressure and self._pressure_commit_number == self.commit_number
+        interval_s = _IDLE_SAMPLE_INTERVAL_S if is_idle else _SAMPLE_INTERVAL_S
+        if now - self._pressure_sampled_at >= interval_s and not self._closed:
             self._pressure_sampled_at = now
+            self._pressure_commit_number = self.commit_number
             self._pressure = max(
                 self.figure("num-immutable-mem-table") * 2 / WRITE_BUFFERS_MAX,
                 self.figure("num-files-at-level0") * 2 / LEVEL_ZERO_FILES_MAX,
