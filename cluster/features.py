@@ -124,3 +124,4 @@ KEPT_LETTERS: Final = 30  # A queue keeps the dead letters that have nowhere to 
 KEY_HASHES: Final = 30  # A topic names the hash of its keys, and a change raises its epoch.
 DELIVERY_CONTROLS: Final = 30  # A queue can be paused, and its deliveries limited to a rate.
 PROTECTION: Final = 30  # The catalog refuses to delete a protected topic or subscription.
+ATOMIC_ENTRIES: Final = 30  # One entry of a shared group can commit a whole transaction.

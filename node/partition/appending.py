@@ -147,8 +147,7 @@ def _assign_in_transaction(
             return repeat
         append = replace(append, producer=None)
 
-    refused = transactions.check_room() if machine.compacted.has_room_for_aborts else _NO_ROOM
-    if refused is not None:
+    if (refused := _check_room(machine)) is not None:
         if batch_number is None:  # A repeat needs no room.
             return machine.producers.check(producer, append.record_count) or refused
         return refused
@@ -160,6 +159,21 @@ def _assign_in_transaction(
         if append.commits:
             transaction_steps.end_transaction(machine, ref, True, reply)
     return reply
+
+
+def _check_room(machine: Partition) -> c.CommandRefused | None:
+    """Returns None if another transactional batch fits."""
+    return machine.transactions.check_room() if machine.compacted.has_room_for_aborts else _NO_ROOM
+
+
+def check_numbered_batch(machine: Partition, append: c.Append) -> c.CommandRefused | None:
+    """Returns why `append_batch` would not store the first batch of a transaction with
+    SequenceRules.BATCH_NUMBERS, and changes nothing."""
+    assert append.transaction is not None, "the batch is in no transaction"
+    if machine.entries.last_id > _CROWDED_ID:
+        return _NO_IDS
+    refused = machine.transactions.check(append.transaction) or _check_room(machine)
+    return refused or machine.fence.check(append.partition_epoch)
 
 
 def _assign_parts(machine: Partition, append: c.Append) -> tuple[c.Reply, int]:

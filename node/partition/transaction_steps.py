@@ -25,18 +25,21 @@ def stage_inputs(
 ) -> c.Noted | c.CommandRefused:
     """Prepares all of the inputs or none. With `commits`, it also commits the transaction."""
     ref = command.transaction
-    transactions = machine.transactions
-    if (refused := transactions.check(ref)) is not None:
-        is_repeated_commit = command.commits and transactions.outcome(ref)
+    if (refused := check_staging(machine, index, command)) is not None:
+        is_repeated_commit = command.commits and machine.transactions.outcome(ref)
         return c.Noted() if is_repeated_commit else refused
-    known = transactions.get(ref)
-    opened_at = index if known is None else known.index
-    if (refused := check_inputs(machine, opened_at, command)) is not None:
-        return refused
     prepare_inputs(machine, join(machine, ref, index).index, command)
     if command.commits:
         end_transaction(machine, ref, True)
     return c.Noted()
+
+
+def check_staging(machine: Partition, index: int, command: StageInputs) -> CommandRefused | None:
+    """Returns why the command would be refused at `index`, and changes nothing."""
+    if (refused := machine.transactions.check(command.transaction)) is not None:
+        return refused
+    known = machine.transactions.get(command.transaction)
+    return check_inputs(machine, index if known is None else known.index, command)
 
 
 def join(machine: Partition, ref: c.TransactionRef, index: int) -> OpenTransaction:

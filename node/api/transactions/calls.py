@@ -8,6 +8,7 @@ which is a name that the caller chooses.
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Awaitable, Callable, Container, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -195,7 +196,14 @@ class TransactionApi:
         caller = session_caller(step.session, context)
         transact = partial(self._service.steps.transact, may_name=partial(may_describe, context))
         user = context.restricted_user
-        run = partial(transact, caller, step, messages, deadline, planned=planned)
+        attempts = itertools.count()
+
+        def run() -> Awaitable[pb.TransactResponse]:
+            is_first = not next(attempts)
+            return transact(
+                caller, step, messages, deadline, planned=planned, is_first_attempt=is_first
+            )
+
         attempt = partial(self._charged, user, step, messages, run) if user else run
         response = await commit_with_retries(attempt, deadline, QUICK_RETRY_S)
         # A session can be reused once its commit has reached all partitions.

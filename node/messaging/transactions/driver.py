@@ -3,9 +3,8 @@
 A coordinator has a *row*, named by a *key*, for each transactional id or session. The driver sends
 each decision to the *participants*, the partitions that the transaction has changed. It also aborts
 late and abandoned transactions, and removes idle rows.
-A transaction is *delegated* if its only participant commits it with its single command. The
-coordinator then learns the outcome from that participant.
-
+A transaction is *delegated* if one log entry commits it in all its participants. The coordinator
+then learns the outcome from them.
 
 Nothing here is stored, so a new leader continues wherever its predecessor stopped.
 """

@@ -62,12 +62,7 @@ class Participants:
         commits: bool,
     ) -> None:
         """Prepares acknowledgements and positions. With `commits`, that also commits them."""
-        request = commands.StageInputs(
-            transaction=_encode_ref(ref),
-            acks=map(codec.acks_message, acks),
-            positions=map(codec.position_message, positions),
-            commits=commits,
-        )
+        request = inputs_message(ref, acks, positions, commits=commits)
         await self._router.ask(group_id, self._stage, request, deadline)
 
     async def note_decision(
@@ -114,18 +109,7 @@ class Participants:
         return refused.reason == "READ_ONLY" or self._router.is_deleted(group_id)
 
     async def _stage_here(self, local: LocalReplica, request: commands.StageInputs) -> Empty:
-        acks = tuple(map(codec.acks_of, request.acks))
-        positions = tuple(map(codec.position_of, request.positions))
-        done_below = local.store.machine.done_below
-        rewinds_subscription = any(
-            commit.position < done_below(commit.subscription_id) for commit in positions
-        )
-        if rewinds_subscription:
-            local.moves_back()
-        ref = _decode_ref(request.transaction)
-        await propose(
-            local, c.StageInputs(local.store.stamp(), ref, acks, positions, request.commits)
-        )
+        await propose(local, staging_command(local, request))
         return Empty()
 
     async def _note_here(
@@ -156,6 +140,35 @@ class Participants:
         reply = await propose(local, command)
         assert isinstance(reply, c.TransactionEnded), f"{reply}"
         return own.EndParticipantResponse(is_committed=bool(reply.committed))
+
+
+def inputs_message(
+    ref: c.TransactionRef,
+    acks: Sequence[QueueAcks],
+    positions: Sequence[c.PositionCommit],
+    *,
+    commits: bool,
+) -> commands.StageInputs:
+    return commands.StageInputs(
+        transaction=_encode_ref(ref),
+        acks=map(codec.acks_message, acks),
+        positions=map(codec.position_message, positions),
+        commits=commits,
+    )
+
+
+def staging_command(local: LocalReplica, inputs: commands.StageInputs) -> c.StageInputs:
+    """Returns the command for these inputs, which the partition's leader must propose at once."""
+    acks = tuple(map(codec.acks_of, inputs.acks))
+    positions = tuple(map(codec.position_of, inputs.positions))
+    done_below = local.store.machine.done_below
+    rewinds_subscription = any(
+        commit.position < done_below(commit.subscription_id) for commit in positions
+    )
+    if rewinds_subscription:
+        local.moves_back()
+    ref = _decode_ref(inputs.transaction)
+    return c.StageInputs(local.store.stamp(), ref, acks, positions, inputs.commits)
 
 
 def _encode_ref(ref: c.TransactionRef) -> commands.TransactionRef:

@@ -16,6 +16,7 @@ from node.messaging.transactions.holds import CommitHolds
 from node.messaging.transactions.inspection import OrphanSweeper, TransactionInspector
 from node.messaging.transactions.participants import Participants
 from node.messaging.transactions.planner import StepPlanner
+from node.messaging.transactions.single_entry import SingleEntryCommits
 from node.messaging.transactions.steps import StepRunner
 from node.messaging.transactions.transient_copies import TransientCopies
 from node.store.metadata.catalog_access import CatalogAccess
@@ -56,11 +57,12 @@ class TransactionService:
         self.router = router
         self.coordinators = coordinators
         self.inspector = TransactionInspector(router, coordinators)
-        self.holds = CommitHolds(coordinators, self.inspector)
+        self.holds = CommitHolds(coordinators, self.inspector, access)
         self.steps = StepRunner(
             router,
             coordinators,
             participants,
+            SingleEntryCommits(cluster, produce.node, participants),
             attempts,
             unroutable=copies.statistics.unroutable,
             planner=StepPlanner(router, access, positions, refused, random, copies),

@@ -3,8 +3,9 @@
 A *step* is one Transact request, and its *participants* are the partitions that it changes.
 
 The coordinator logs a step's participants and lets one attempt run it. That attempt writes to the
-participants in parallel, and reports the result. If one command holds the whole transaction, the
-commit is *delegated* to that command, and the coordinator learns the outcome afterwards.
+participants in parallel, and reports the result. If one log entry holds the whole transaction, the
+commit is *delegated* to that entry, and the coordinator learns the outcome afterwards. If nobody
+will ask for the outcome, the coordinator is left out (single_entry.py).
 
 Queues in a node's memory are not participants. Their *transient* copies are prepared before the
 writes, and released when the outcome is known (transient_copies.py).
@@ -37,6 +38,7 @@ from node.messaging.transactions.driver import RunningAttempts
 from node.messaging.transactions.participants import Participants, ref_of
 from node.messaging.transactions.planner import StepPlanner
 from node.messaging.transactions.shared_copies import SharedCopies
+from node.messaging.transactions.single_entry import SingleEntryCommits
 from node.messaging.transactions.transient_copies import TransientCopies
 from node.messaging.transactions.work import PartitionWork, PlannedBatch, StepWork
 from node.partition.commands import TransactionRef
@@ -77,6 +79,7 @@ class StepRunner:
     router: PartitionRouter
     coordinators: Coordinators
     participants: Participants
+    single_entry: SingleEntryCommits
     attempts: RunningAttempts
     planner: StepPlanner
     produce: ProduceService
@@ -100,9 +103,14 @@ class StepRunner:
         drops_deleted: bool = False,
         may_name: MayName = name_none,
         planned: Sequence[PlannedBatch] = (),
+        is_first_attempt: bool = False,
     ) -> pb.TransactResponse:
         """Runs a valid and authorized step; `StepPlanner.plan` explains the arguments. Raises
-        RequestRefused as Transact describes."""
+        RequestRefused as Transact describes.
+
+        With `is_first_attempt`, the step may commit without the coordinator's knowledge. The caller
+        may then repeat it only after a retriable error.
+        """
         command = self.coordinators.command(caller)
         command.client.number = step.number
         if step.HasField("producer"):
@@ -116,11 +124,41 @@ class StepRunner:
         )
         for batch in planned:
             work.add(batch)
+        fits_entry = self.single_entry.fits(work)
+        self._describe_step(command, step, work, fits_entry=fits_entry)
+        self._admit(work)
+        self._count_routed(messages)
+        # The nodes of transient queues may have to ask the coordinator for the outcome.
+        needs_coordinator = bool(work.transient) or not command.begin_step.is_delegated
+        is_alone = is_first_attempt and fits_entry and not needs_coordinator
+        run = self._run_alone if is_alone else self._run
+        task = self.tasks.start(run(command, work, deadline), name="transaction step")
+        size = work.held_bytes
+        self._budget.take(size)
+        task.add_done_callback(lambda _task: self._budget.give(size))
+        await asyncio.wait([task], timeout=deadline.left_s() + 0.005)
+        if not task.done() or task.cancelled():
+            text = "the step is not complete yet"
+            raise RequestRefused("OUTCOME_UNKNOWN", text, retriable=not is_alone)
+        result = task.result()
+        if isinstance(result, errors.Error):
+            raise RequestRefused.from_error(result)
+        return _response(result)
+
+    def _describe_step(
+        self,
+        command: own.CoordinatorCommand,
+        step: pb.TransactRequest,
+        work: StepWork,
+        *,
+        fits_entry: bool,
+    ) -> None:
+        """Makes the command the BeginStep of this work."""
         commits = step.end == pb.TRANSACTION_END_COMMIT
         # A backup reads schedules from the catalog, so even one command must wait for its hold.
-        has_schedules = may_be_awaited(caller.key)
+        has_schedules = may_be_awaited(command.key)
         command.always_obeys_holds = has_schedules
-        is_only_step = commits and not step.step
+        may_delegate = commits and not step.step and not has_schedules
         begin = own.BeginStep(
             step=step.step,
             timeout_ms=step.timeout_ms or TIMEOUT_MS,
@@ -128,25 +166,12 @@ class StepRunner:
             step_bytes=work.size,
             commits=commits,
             is_empty=not (work.partitions or work.transient),
-            is_delegated=is_only_step and work.is_one_command and not has_schedules,
+            is_delegated=may_delegate and (fits_entry or work.is_one_command),
             node_id=self.router.node_id,
         )
         if self.coordinators.records_inputs:
             begin.inputs.extend(work.input_groups)
         command.begin_step.CopyFrom(begin)
-        self._admit(work)
-        self._count_routed(messages)
-        task = self.tasks.start(self._run(command, work, deadline), name="transaction step")
-        size = work.held_bytes
-        self._budget.take(size)
-        task.add_done_callback(lambda _task: self._budget.give(size))
-        await asyncio.wait([task], timeout=deadline.left_s() + 0.005)
-        if not task.done() or task.cancelled():
-            raise RequestRefused("OUTCOME_UNKNOWN", "the step is not complete yet", retriable=True)
-        result = task.result()
-        if isinstance(result, errors.Error):
-            raise RequestRefused.from_error(result)
-        return _response(result)
 
     async def stop(self, *, within_s: float) -> None:
         """Accepts no more steps, and lets the running ones finish."""
@@ -169,6 +194,19 @@ class StepRunner:
                 not route.transient_queues
             ):  # A message for an exclusive queue counts when it is sent.
                 self.counters.routed_messages += 1
+
+    async def _run_alone(
+        self, command: own.CoordinatorCommand, work: StepWork, deadline: Deadline
+    ) -> own.CoordinatedTransaction | errors.Error:
+        """Commits with one entry, and turns to the coordinator only if that is refused."""
+        try:
+            if await self.single_entry.commit_alone(work, deadline):
+                return own.CoordinatedTransaction(state=rows.COMMITTED)
+        except Exception as error:  # A repeat could commit the transaction a second time.
+            message = refused_of(error).error.message
+            return RequestRefused("OUTCOME_UNKNOWN", message, retriable=False).error
+        command.begin_step.is_delegated = work.is_one_command
+        return await self._run(command, work, deadline)
 
     async def _run(
         self, command: own.CoordinatorCommand, work: StepWork, deadline: Deadline
@@ -197,7 +235,10 @@ class StepRunner:
         attempt = _Attempt(command, ref_of(command.key, transaction), deadline, numbers)
         try:
             await self.transient.prepare(command, work.transient, deadline)
-            await self._write_all(attempt, work)
+            if command.begin_step.is_delegated and not work.is_one_command:
+                await self._write_entry(attempt, work)
+            if not attempt.has_committed:
+                await self._write_all(attempt, work)
         except Exception as error:
             attempt.failure = attempt.failure or refused_of(error)
         report = own.CoordinatorCommand(
@@ -255,6 +296,12 @@ class StepRunner:
         """Reports a delegated commit. If that fails, the coordinator asks the participant."""
         with suppress(RequestRefused):
             await self._report(report, Deadline(HOLD_S))
+
+    async def _write_entry(self, attempt: _Attempt, work: StepWork) -> None:
+        """Tries a delegated commit of several commands. If that is refused, they will be written
+        separately, so none of them may commit."""
+        attempt.has_committed = await self.single_entry.commit(attempt.ref, work, attempt.deadline)
+        attempt.command.begin_step.is_delegated = attempt.has_committed
 
     async def _write_all(self, attempt: _Attempt, work: StepWork) -> None:
         """Writes to all participants. If a topic has gained partitions meanwhile, it divides the
@@ -321,7 +368,7 @@ class StepRunner:
             attempt.ref,
             next(attempt.batch_numbers),
             attempt.deadline,
-            partition_epoch=batch.topic.partition_epoch if batch.is_keyed else 0,
+            partition_epoch=batch.partition_epoch,
             commits=commits,
         )
 

@@ -41,6 +41,11 @@ class PlannedBatch(NamedTuple):
     write: Callable[[TransactionRef, int, Deadline, bool], Awaitable[None]] | None = None
     follows_inputs: bool = False  # It is written only after all inputs of the step are accepted.
 
+    @property
+    def partition_epoch(self) -> int:
+        """The epoch that the partition checks, or 0 for none."""
+        return self.topic.partition_epoch if self.is_keyed else 0
+
 
 @dataclass(slots=True)
 class PartitionWork:
@@ -72,6 +77,12 @@ class PartitionWork:
     @property
     def command_count(self) -> int:
         return len(self.batches) + len(self.inputs())
+
+    @property
+    def fits_one_entry(self) -> bool:
+        """Whether it has at most one ordinary append, and one command with inputs."""
+        is_ordinary = all(batch.write is None for batch in self.batches)
+        return is_ordinary and len(self.batches) <= 1 and len(self.inputs()) <= 1
 
 
 class StepWork:

@@ -2,8 +2,8 @@
 
 A row belongs to one transactional id or session, and holds its latest transaction. That is OPEN,
 then COMMITTING or ABORTING until all its participants (partitions) know the outcome, and then
-COMMITTED or ABORTED. A delegated transaction commits in its only partition, so that partition
-decides the outcome. Only a native client's transaction has the field `client`; Kafka's do not.
+COMMITTED or ABORTED. A delegated transaction commits with one log entry, so its partitions
+decide the outcome. Only a native client's transaction has the field `client`; Kafka's do not.
 
 A reply has a verdict: DONE, RUN the step, WAIT and ask again, or ask again with a spare producer id
 (NEEDS_ID).

@@ -82,8 +82,11 @@ class CoordinatorTable:
             unfinished_count=len(self.due_ms),
             own_row_count=self._own_rows[principal],
             own_unfinished_count=self._own_unfinished[principal],
-            holds_commits=any(log_time_ms < until_ms for until_ms in self._holds.values()),
+            holds_commits=self.holds_commits(log_time_ms),
         )
+
+    def holds_commits(self, log_time_ms: int) -> bool:
+        return any(log_time_ms < until_ms for until_ms in self._holds.values())
 
     def preview(
         self, command: own.CoordinatorCommand, log_time_ms: int, wall_time_ms: int

@@ -30,7 +30,7 @@ from node.store.replica.instance_group import InstanceGroup, propose_commands
 from node.store.replica.local import LocalReplica, LocalReplicas
 from node.store.replica.shared_entries import InstanceCommand
 from node.store.replica.shared_store import ParkedChange, SharedStore
-from node.v1.shared_pb2 import InstanceImage
+from node.v1.shared_pb2 import AtomicEntry, InstanceImage
 
 logger = logging.getLogger(__name__)
 
@@ -141,10 +141,12 @@ class Instances:
         images: Sequence[InstanceImage],
         *,
         expected_term: int,
+        atomic: AtomicEntry | None = None,
     ) -> asyncio.Future[object]:
         """Proposes commands for several instances of `host` as one entry. Raises NotLeader or
         Transferring if the term or a topic has changed. `images` hold the initial state of new
-        instances, so with them all instances must still be new."""
+        instances, so with them all instances must still be new. With `atomic`, the commands apply
+        all or none."""
         shared = host.store
         assert isinstance(shared, SharedStore)
         if shared.leader_term != expected_term:
@@ -155,7 +157,7 @@ class Instances:
             if not may_change or self._topic_of(shared.id_of(number)) is None:
                 raise Transferring("a topic has changed meanwhile")
             self._replicas.gate(number, shared, data)
-        return propose_commands(host.raft, shared, commands, images=images)
+        return propose_commands(host.raft, shared, commands, images=images, atomic=atomic)
 
     def _topic_of(self, group_id: int) -> Topic | None:
         """Returns the shared topic with this instance, if the catalog has one."""

@@ -20,7 +20,7 @@ from node.store.replica.instance import InstanceStore
 from node.store.replica.shared_entries import InstanceCommand, for_instances, merge_commands
 from node.store.replica.shared_store import NOTHING_PROPOSED, Proposed, SharedStore
 from node.store.replica.store import PartitionStore
-from node.v1.shared_pb2 import CopiesReceipt, InstanceImage
+from node.v1.shared_pb2 import AtomicEntry, CopiesReceipt, InstanceImage
 
 # An instance may fill only a part of its group's window, so that a flood leaves room for others.
 UNAPPLIED_BYTES_MAX = 4 << 20
@@ -173,17 +173,18 @@ def propose_commands(
     commands: Sequence[InstanceCommand],
     receipt: CopiesReceipt | None = None,
     images: Sequence[InstanceImage] = (),
+    atomic: AtomicEntry | None = None,
 ) -> asyncio.Future[object]:
     """Proposes commands for several instances as one entry. The future's result lists the reply to
     each command, and is empty if there are `images`. The InstanceCommands message in shared.proto
-    documents `receipt` and `images`, which are passed through.
+    documents `receipt`, `images` and `atomic`, which are passed through.
 
     The caller must have checked that their topics are shared and writable. It raises the errors of
     `Group.propose`.
     """
     assert isinstance(shared, SharedStore)
     decoded = [addressed.command for addressed in commands]
-    data = for_instances(commands, receipt, images)
+    data = for_instances(commands, receipt, images, atomic)
     with _counting_in_flight(shared, commands):
         return host.propose(data, decoded, expected_term=shared.leader_term)
 

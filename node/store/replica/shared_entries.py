@@ -21,6 +21,7 @@ from node.base.records.wire_fields import field_head, fields_of
 from node.partition.commands import Append, Command
 from node.v1.shared_pb2 import (
     AddressedCommand,
+    AtomicEntry,
     CopiesReceipt,
     InstanceChanges,
     InstanceCommands,
@@ -70,9 +71,10 @@ def for_instances(
     commands: Sequence[InstanceCommand],
     receipt: CopiesReceipt | None,
     images: Sequence[InstanceImage] = (),
+    atomic: AtomicEntry | None = None,
 ) -> bytes:
     """Returns the data of an entry with all these commands, which holds equal batches once."""
-    message = InstanceCommands(receipt=receipt, images=images)
+    message = InstanceCommands(receipt=receipt, images=images, atomic=atomic)
     batch_positions: dict[bytes, int] = {}
     for addressed in commands:
         batch = bytes(addressed.command.batch) if type(addressed.command) is Append else b""

@@ -19,7 +19,7 @@ retained_entries.py, the group has these:
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from heapq import nlargest
@@ -39,10 +39,10 @@ from cluster.interfaces import (
     WriteBatch,
 )
 from cluster.pages import Pages
-from node.partition.commands import Append, Command, Deliver
+from node.partition.commands import Append, Command, CommandRefused, Deliver
 from node.partition.machine import PartitionMachine
 from node.partition.state import FrozenPartition
-from node.store.replica import codec, retained_entries
+from node.store.replica import atomic_entries, codec, retained_entries
 from node.store.replica.copy_receipts import note_receipt
 from node.store.replica.differences import SharedDifferences, stored_heads
 from node.store.replica.instance import (
@@ -152,6 +152,7 @@ class SharedStore(PartitionStore):
         # The state that follows from the log.
         self.awake: dict[int, None] = {}
         self.sealed: dict[int, int] = {}  # the term in which each was sealed
+        self.aborted_entries = deque[int](maxlen=atomic_entries.ABORTED_ENTRIES_MAX)
         self.pages = Pages()
         self.pages.attach(checkpoints)
         self.sizes = InstanceSizes(self.pages)
@@ -309,6 +310,12 @@ class SharedStore(PartitionStore):
         commands = message.commands[:]
         batch_indexes = list(map(_batch_index, commands))
         now_ms = self.clock.node_clock.monotonic_ms()
+        refused = None
+        if message.HasField("atomic"):
+            decoded = decoded or [codec.decode(addressed.header) for addressed in commands]
+            if refused := self._check_atomic(message, decoded):
+                self.aborted_entries.append(entry.index)
+                decoded = [atomic_entries.SKIPPED] * len(commands)
         replies = []
         for command_index, addressed in enumerate(commands):
             header = addressed.header
@@ -340,7 +347,25 @@ class SharedStore(PartitionStore):
             note_receipt(self.machine, message.receipt, replies)
         if self._unsaved_commands >= COMMANDS_PER_CHECKPOINT:
             self.pages.request_checkpoint()
-        return replies
+        return [refused] * len(replies) if refused else replies
+
+    def _check_atomic(
+        self, message: InstanceCommands, commands: Sequence[Command]
+    ) -> CommandRefused | None:
+        """Returns why an atomic entry is aborted, or None if all its commands will be accepted."""
+        log_time_ms = message.atomic.log_time_ms
+        # The release of a hold that has expired by this time must fail, even under a new leader.
+        self.machine.log_time_ms = max(self.machine.log_time_ms, log_time_ms)
+        numbers = [addressed.number for addressed in message.commands]
+        if atomic_entries.is_held(self.machine, numbers, log_time_ms):
+            return atomic_entries.HELD
+        machines = (self.instance(number).machine for number in numbers)
+        return atomic_entries.first_refusal(zip(machines, commands, strict=True))
+
+    def knows_aborts_from(self, index: int) -> bool:
+        """Returns whether `aborted_entries` has all aborted entries from this index on."""
+        aborted = self.aborted_entries
+        return len(aborted) < atomic_entries.ABORTED_ENTRIES_MAX or aborted[0] <= index
 
     def _import(self, entry: Entry, message: InstanceCommands, batch: WriteBatch) -> None:
         """Stores each image. If its instance is loaded or the group has had a forced recovery, it
@@ -454,6 +479,7 @@ class SharedStore(PartitionStore):
             recoveries=self._recoveries,
             sealed=self.sealed,
             seal_terms=self.sealed.values(),
+            aborted_entries=self.aborted_entries,
         )
         self._saved_bytes += self._imported_bytes
         self._imported_bytes = 0
@@ -511,6 +537,7 @@ class SharedStore(PartitionStore):
         self.awake = dict.fromkeys(state.awake)
         self._recoveries = state.recoveries
         self.sealed = dict(zip(state.sealed, state.seal_terms, strict=True))
+        self.aborted_entries = deque(state.aborted_entries, atomic_entries.ABORTED_ENTRIES_MAX)
 
     def set_leader_term(self, term: int) -> None:
         super().set_leader_term(term)

@@ -28,6 +28,7 @@ from node.partition import commands as c
 from node.partition.machine import PartitionMachine
 from node.partition.state import UnknownFormat
 from node.store.replica import codec
+from node.store.replica.atomic_entries import SKIPPED_DATA
 from node.store.replica.instance import (
     BATCH_OVERHEAD_BYTES,
     head_name,
@@ -69,6 +70,7 @@ class GroupLog(NamedTuple):
     last_index: int
     gaps: Sequence[int]
     lacks_heads: bool  # Some instance may have lost its head.
+    aborted: set[int]  # the indexes of the atomic entries whose commands are skipped
 
     def read_entry(self, index: int, _snapshot: object) -> Entry | None:
         return self.stored.entry(index)
@@ -127,12 +129,16 @@ class StoredInstance:
         batch_page = self._pages.first_name(prefix + b"e", prefix + b"s")
         return bool(batch_page or self._logged_batches)
 
+    @property
+    def has_state(self) -> bool:
+        """Whether the unsaved commands continue from the head, up to any later gap in the log."""
+        is_head_old = self.unsaved and self.unsaved[0].group_index <= self._log.checkpoint_index
+        return not (self._has_lost_segments or self._follows_gap() or is_head_old)
+
     def is_whole(self) -> bool:
         """Returns whether an ordinary replay would lead to a state whose records are readable."""
-        if self._has_lost_segments or len(self._sequences()) > 1 or self._follows_gap():
+        if not self.has_state or len(self._sequences()) > 1:
             return False
-        if self.unsaved and self.unsaved[0].group_index <= self._log.checkpoint_index:
-            return False  # The head is older than the group's checkpoint.
         machine = restored(self, FIRST_VERSION)
         saved_offset = machine.next_offset
         recoveries = self.head.recoveries
@@ -140,7 +146,7 @@ class StoredInstance:
             for _ in range(logged.recoveries - recoveries):
                 machine.lost_majority()
             recoveries = max(recoveries, logged.recoveries)
-            machine.apply(index, recoveries, codec.decode(self._data(logged)))
+            machine.apply(index, recoveries, codec.decode(self.command_data(logged)))
         last_row = self.index.last()
         if last_row is not None and last_row.next_offset > machine.next_offset:
             return False
@@ -180,7 +186,7 @@ class StoredInstance:
                 logged = candidates[0] if len(candidates) == 1 else None
             if logged is None:
                 return None
-            data = bytes(self._data(logged))
+            data = bytes(self.command_data(logged))
             self.index.replace_command(self.engine.open_batch(), row, data)
         return _entry(row.entry_index, self._recoveries, data)
 
@@ -191,7 +197,7 @@ class StoredInstance:
             None, (self.entry_of(row) for row in rows if row.entry_index >= first)
         )
         unsaved_commands = (
-            _entry(index, logged.recoveries, self._data(logged))
+            _entry(index, logged.recoveries, self.command_data(logged))
             for index, logged in self._unsaved_by_index.items()
             if index >= first
         )
@@ -225,7 +231,10 @@ class StoredInstance:
 
     # --- the commands in the group's log ---------------------------------------------------------
 
-    def _data(self, logged: Logged) -> bytes | memoryview:
+    def command_data(self, logged: Logged) -> bytes | memoryview:
+        """Returns the encoded command that the instance applies."""
+        if logged.group_index in self._log.aborted:
+            return SKIPPED_DATA
         entry = self._log.stored.entry(logged.group_index)
         assert entry is not None
         return command_in(entry, logged.command_index)
@@ -235,7 +244,7 @@ class StoredInstance:
         """The instance's appends in the group's log, by append time and size."""
         batches: dict[Batch, list[Logged]] = {}
         for logged in self._logged:
-            command = codec.decode(self._data(logged))
+            command = codec.decode(self.command_data(logged))
             if isinstance(command, c.Append):
                 batches.setdefault(_batch_of(command), []).append(logged)
         return batches
@@ -293,7 +302,7 @@ class StoredInstance:
         row between the index `last` and the sequence. Otherwise that value is 0.
         """
         positions = {logged: at for at, logged in enumerate(sequence)}
-        time_ms = codec.decode(self._data(sequence[0])).stamp.date_ms
+        time_ms = codec.decode(self.command_data(sequence[0])).stamp.date_ms
         preceding = 0
         for row in self.index.rows(0):
             if row.entry_index > self.head.applied_index:

@@ -6,7 +6,7 @@ topic moves to a group of its own.
 
 A replica that is whole is left as it is. In any other, each instance is replayed by itself from its
 head, and a checkpoint at the end of the log replaces the log. Only one instance is in memory at a
-time.
+time, except while atomic_entries.py decides the latest transactions.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from itertools import groupby
 from cluster.interfaces import Engine, Entry, EntryKind
 from node.store.metadata.topics.model import Subscription
 from node.store.replica import codec
+from node.store.replica.atomic_entries import is_held
 from node.store.replica.instance import head_name, unswept_name
 from node.store.replica.instance_index import InstanceIndex
 from node.store.replica.instance_sizes import Figure
@@ -26,6 +27,7 @@ from node.store.replica.retained_entries import RETAINED
 from node.store.replica.shared_entries import decode_entry
 from node.store.replica.shared_store import STATE, due_name
 from node.store.replica.store import is_recovery
+from node.store.salvage.atomic_entries import note_aborted_entries
 from node.store.salvage.instance import FIRST_VERSION, GroupLog, Logged, StoredInstance
 from node.store.salvage.pages import StoredPages
 from node.store.salvage.partition import PartitionLoss, restored, salvage_partition
@@ -87,7 +89,10 @@ class StoredSharedGroup:
         self._logged: dict[int, list[Logged]] = {}  # each instance's commands in the log
         self._deleted = set[int]()
         self.lost_entries = 0
+        self._aborted = set(self._state.aborted_entries)
+        self._undecided: list[int] = []  # the atomic entries whose instances decide the outcome
         self._log = self._read_log()
+        note_aborted_entries(self._log, self._undecided, self.instance)
 
     def _read_log(self) -> GroupLog:
         """Assigns the surviving commands to their instances, and finds the gaps.
@@ -119,6 +124,8 @@ class StoredSharedGroup:
                 for command_index, addressed in enumerate(command.commands):
                     located = Logged(last_index, recoveries, command_index)
                     self._logged.setdefault(addressed.number, []).append(located)
+                if command.HasField("atomic") and last_index > checkpoint_index:
+                    self._note_atomic(last_index, command)
             elif command is not None:
                 self._note_changes(command, term, is_saved=last_index <= checkpoint_index)
             elif entry.kind is EntryKind.COMMAND and last_index > self._machine.applied_index:
@@ -133,7 +140,15 @@ class StoredSharedGroup:
             max(1, last_index, checkpoint_index, first_index - 1),
             gaps,
             self.lacks_heads,
+            self._aborted,
         )
+
+    def _note_atomic(self, index: int, message: InstanceCommands) -> None:
+        numbers = (addressed.number for addressed in message.commands)
+        if is_held(self._machine, numbers, message.atomic.log_time_ms):
+            self._aborted.add(index)
+        else:
+            self._undecided.append(index)
 
     def _term_before(self, entry: Entry) -> int:
         """Returns the term of the missing entry before `entry`, if the checkpoint has it. Otherwise

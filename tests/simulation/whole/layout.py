@@ -102,6 +102,7 @@ class Layout:
     def __init__(self, random):
         self._random = random
         self.may_share = True
+        self.shares_all = False
         self.queues = []
         work = [self._draw_work_queue(f"work{n}") for n in range(random.choice([1, 1, 2]))]
         entries = list(work)
@@ -186,10 +187,10 @@ class Layout:
     async def create(self, cluster, client):
         for queue in self.queues:
             if queue.kind == "declared":
-                await _declare(client, queue)
+                await _declare(client, queue, self.shares_all)
             elif queue.kind == "subscription":
                 may_share = self.may_share and self._random.random() < 0.5
-                await _subscribe(client, queue, may_share)
+                await _subscribe(client, queue, may_share or self.shares_all)
             else:
                 fifo = {"FifoQueue": "true"} if queue.is_fifo else {}
                 await Sqs(cluster).create(queue.name, **fifo)
@@ -211,8 +212,9 @@ def _given(**settings):
     return {name: value for name, value in settings.items() if value is not None}
 
 
-async def _declare(client, queue):
+async def _declare(client, queue, is_shared):
     settings = _given(
+        placement="shared" if is_shared else None,
         message_ttl_ms=queue.ttl_ms,
         length_max=queue.length_max,
         overflow=queue.overflow,

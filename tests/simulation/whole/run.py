@@ -87,8 +87,8 @@ def _draw_world(random, report, focus, patch):
     if required & {"added_nodes", "group_shares", "ordinary_day", "upgrades"}:
         has_faults = "upgrades" in required
     alone = "" if focus in ("mirrors", "sick_disks") else focus  # These need the others' traffic.
-    if focus == "tiering" and report.seed % 4 >= 2:  # Half of its runs tier the others' topics.
-        alone = ""
+    if focus in ("amqp_transactions", "tiering") and report.seed % 4 >= 2:
+        alone = ""  # Half of their runs use the others' topics.
     weights = [1, 6, 3] if alone else [12, 7, 1]
     if "operator" in required:  # It runs for longer, beside a second cluster.
         weights = [15, 4, 1]

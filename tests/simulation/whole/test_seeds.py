@@ -95,6 +95,14 @@ def test_nodes_that_lead_last_end_with_nothing_that_others_could_lead(seed):
     assert report.facts["node that leads last"] > 0
 
 
+@pytest.mark.parametrize("seed", tiered(range(20), quick=0, longer=1))
+def test_transactions_within_a_shared_group_are_whole(seed):
+    report = run_seed(seed, "amqp_transactions")
+    assert report.failure() == ""
+    if report.facts["relay: transactions checked"]:
+        assert report.facts["atomic entry applied"] > 0 or report.facts["rolling upgrade"]
+
+
 @pytest.mark.longer
 def test_a_seed_repeats_exactly():
     assert run_seed(1) == run_seed(1)

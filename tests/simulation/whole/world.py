@@ -51,6 +51,7 @@ class World:
         self.upgraded = asyncio.Event()  # It is clear while a rolling upgrade has yet to end.
         self.upgraded.set()
         self.patch = None  # The changes of this MonkeyPatch last until the run has ended.
+        self.relay = None
         self.mirroring = None  # See features/mirrors.py.
         self.mqtt_devices = None  # See features/mqtt.py.
         self.mapped_traffic = None  # See features/mqtt_mappings.py.

@@ -29,6 +29,7 @@ from node.partition.commands import UNSTAMPED, AwaitPlaces
 from node.partition.coordinator.rows import transaction_id
 from node.store.metadata.mirrors.selection import Selection
 from node.store.replica import codec, retained_entries
+from node.store.replica.atomic_entries import SKIPPED_DATA
 from node.store.replica.local import LocalReplica
 from node.store.replica.shared_entries import decode_entry
 from node.store.replica.shared_store import SharedStore
@@ -165,21 +166,24 @@ class _Page:
             return
         # A shared group remembers the instances' own indexes only for its recent entries.
         indexes = shared.recent.of_last(result.end_index - pull.after) if shared else ()
-        if first < local.log.first_index or indexes is None:
+        lacks_aborts = shared is not None and not shared.knows_aborts_from(first)
+        if first < local.log.first_index or indexes is None or lacks_aborts:
             result.lacks_entries = True
             return
         last = min(self._covered_index or result.end_index, pull.after + _ENTRIES_MAX)
         bytes_max = min(pull.bytes_max, _BYTES_MAX)
         entries = local.log.entries(first, last, bytes_max)
         if shared is not None:
-            self._add_shared(entries, iter(indexes), bytes_max)
+            self._add_shared(shared, entries, iter(indexes), bytes_max)
             return
         for entry in entries:
             result.index = entry.index
             is_command = entry.kind == EntryKind.COMMAND
             self._add(entry.index, entry.data if is_command else _NO_CHANGE)
 
-    def _add_shared(self, entries: Sequence[Entry], indexes: Iterator[int], bytes_max: int) -> None:
+    def _add_shared(
+        self, shared: SharedStore, entries: Sequence[Entry], indexes: Iterator[int], bytes_max: int
+    ) -> None:
         """Adds a shared group's entries, each of which has commands for several instances. Every
         command becomes an entry of the result, with its instance's own index from `indexes`."""
         count = 0
@@ -189,7 +193,11 @@ class _Page:
             message = decode_entry(entry)
             if isinstance(message, InstanceCommands):
                 count += len(message.commands)
-                size += self._add_commands(message, indexes)
+                if message.HasField("atomic") and entry.index in shared.aborted_entries:
+                    for addressed in message.commands:
+                        self._add_of_instance(next(indexes), addressed.number, SKIPPED_DATA)
+                else:
+                    size += self._add_commands(message, indexes)
             if count >= _ENTRIES_MAX or size > bytes_max:
                 return
 

@@ -1,15 +1,64 @@
-"""Publishes and acknowledges in AMQP transactions. Some outputs have no queue."""
+"""Publishes and acknowledges in AMQP transactions. Some outputs have no queue.
+
+With a focus on this feature, all queues share one Raft group, so that many commits are one atomic
+entry. Half of those runs play only relay.py. In the others, the usual queues get further
+transacted clients.
+"""
 
 import asyncio
 from contextlib import suppress
 
+from cluster.tasks import TaskGroup
+from node.messaging.transactions import single_entry
 from node.protocols.amqp import methods as m
+from node.store.metadata.shared import apply
+from node.store.replica.shared_store import SharedStore
 from tests.simulation.amqp.client import ClosedByServer
+from tests.simulation.whole.features import native_transactions
 from tests.simulation.whole.features.amqp import has_lost_its_messages, open_channel, properties_of
 from tests.simulation.whole.ledger import now
+from tests.simulation.whole.relay import Relay
 
 _NAME = "AMQP transaction"
 _ACCESS_REFUSED = 403
+
+
+def prepare_required(world, random):
+    check_atomic = SharedStore._check_atomic
+
+    def counted(store, *arguments):
+        refused = check_atomic(store, *arguments)
+        if store.leader_term:
+            world.facts[f"atomic entry {'aborted' if refused else 'applied'}"] += 1
+        return refused
+
+    world.patch.setattr(SharedStore, "_check_atomic", counted)
+    world.patch.setattr(apply, "SHARED_GROUPS", 1)
+    world.layout.shares_all = True
+    if random.random() < 0.5:  # Otherwise only a race would leave a refusal to the replicas.
+        world.patch.setattr(single_entry, "first_refusal", lambda _commands: None)
+        world.patch.setattr(single_entry, "is_held", lambda *_arguments: False)
+    if not world.layout.queues:
+        world.relay = Relay(world)
+        world.before_traffic.append(world.relay.create)
+        world.before_drain.append(world.relay.check)
+
+
+async def operate_required(world, _random):
+    async def repeat(clients, place):
+        random = world.fork_random()
+        while world.is_running:
+            await asyncio.sleep(random.uniform(0.0, 0.3))
+            await random.choice(clients)(world, random, place)
+
+    async with TaskGroup("transactions") as tasks:
+        if not world.layout.queues:
+            tasks.start(world.relay.run(), name="relay")
+        for route in world.layout.routes:
+            tasks.start(repeat([produce, native_transactions.produce], route), name="producer")
+        for queue in world.layout.queues:
+            if queue.role == "work":
+                tasks.start(repeat([consume, native_transactions.consume], queue), name="consumer")
 
 
 async def produce(world, random, route):
