@@ -120,6 +120,7 @@ KAFKA_BATCHES: Final = 28  # A Kafka batch is stored as it arrived.
 CONSENT: Final = 30  # A purge ends where its preview has, and a move can empty a single queue.
 TRANSACTION_INPUTS: Final = 30  # A coordinator knows where its transaction consumes records.
 UNSEEN_RECORDS: Final = 30  # A queue that counts every delivery can have suspects too.
+RECORD_MOVES: Final = 30  # A redrive can take a queue's waiting records, and replace a body.
 KEPT_LETTERS: Final = 30  # A queue keeps the dead letters that have nowhere to go.
 KEY_HASHES: Final = 30  # A topic names the hash of its keys, and a change raises its epoch.
 DELIVERY_CONTROLS: Final = 30  # A queue can be paused, and its deliveries limited to a rate.

@@ -32,7 +32,7 @@ COMMANDS = {
     "produce": ("messages.produce", "Produce the lines of a file or of standard input."),
     "read": ("messages.read", "Read records from a topic."),
     "consume": ("messages.consume", "Consume records from a subscription."),
-    "record": ("messages.record", "Inspect and cancel records."),
+    "record": ("messages.record", "Inspect, move, correct and cancel records."),
     "subscription": ("resources.subscriptions", "Create, inspect and manage subscriptions."),
     "exchange": ("resources.exchanges", "Manage exchanges and publish through them."),
     "queue": ("resources.queues", "Create, list, describe, purge and delete queues."),

@@ -19,7 +19,7 @@ from node.delivery.consumer_stream import ConsumerStream, SessionRequest
 from node.delivery.dead_letters.check import DeadLetterCheck
 from node.delivery.dead_letters.mover import DeadLetterMover
 from node.delivery.dead_letters.redrive_coordinator import AdmitRedrive, RedriveCoordinator
-from node.delivery.dead_letters.redriver import Redriver
+from node.delivery.dead_letters.redriver import Redriver, ReplaceBody
 from node.delivery.idle_subscriptions import IdleSubscriptions
 from node.delivery.liveness.heartbeats import NodeHeartbeats
 from node.delivery.liveness.timeouts import NODE_HEARTBEAT
@@ -45,6 +45,7 @@ from node.delivery.selectors import check_selector
 from node.delivery.session_opening import hold_ms, new_session_id, session_request
 from node.delivery.stream.owners import PartitionOwners
 from node.delivery.stream.session import StreamSession
+from node.delivery.subscriptions.browsing import browse
 from node.log.events.service import EventLog
 from node.log.read.positions import PositionService
 from node.log.read.request import MESSAGE_BYTES_MAX
@@ -87,6 +88,7 @@ class ConsumeService:
         dead_letters: DeadLetterMover,
         events: EventLog,
         admit_redrive: AdmitRedrive,
+        replace_body: ReplaceBody,
     ) -> None:
         self._router = router
         self._access = access
@@ -104,7 +106,7 @@ class ConsumeService:
             tasks=tasks,
             on_dead_letters=dead_letters.move,
         )
-        redriver = Redriver(router, access, tasks, disk, counters)
+        redriver = Redriver(router, access, tasks, disk, counters, browse, replace_body)
         # This and IdleSubscriptions register their own operations and tasks.
         RedriveCoordinator(router, access, redriver, events, admit_redrive, tasks)
         self._settling = SettlementForwarder(router, self.dispatchers, tasks)

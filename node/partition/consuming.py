@@ -16,12 +16,12 @@ from node.partition import commands as c
 from node.partition.accounts import balance, removals
 from node.partition.accounts.account import Cause
 from node.partition.commands.mirrors import is_mirrors_own
-from node.partition.offset_bits import offsets_of, ranges_of
+from node.partition.offset_bits import bits_at, offsets_of, ranges_of
 from node.partition.partition import Partition
 from node.partition.queues.queue import Queue
 from node.partition.queues.redrives import DepartingLetters
-from node.partition.queues.rows import overlap
-from node.partition.queues.update import SettlementOutcome
+from node.partition.queues.rows import among, overlap
+from node.partition.queues.update import QueueUpdate, SettlementOutcome
 from node.partition.queues.update_applier import UpdateApplier
 
 _UNKNOWN_QUEUE = c.CommandRefused(
@@ -36,11 +36,18 @@ def deliver(machine: Partition, command: c.Deliver) -> c.Reply:
         if (queue := machine.queues.numbered(update.queue)) is None:
             outcomes_by_update.append(b"")
         else:
-            applier = UpdateApplier(queue, update, machine.log_time_ms, machine.wall_time_ms)
+            is_held = machine.redrives.departing and machine.redrives.holds(queue.subscription_id)
+            allowed = _without_schedule(update) if is_held else update
+            applier = UpdateApplier(queue, allowed, machine.log_time_ms, machine.wall_time_ms)
             outcomes_by_update.append(applier.apply(machine.stable_offset))
             if applier.evicted_records:
                 machine.mqtt.count_dropped(queue.subscription_id, applier.evicted_records)
     return c.Delivered(tuple(outcomes_by_update))
+
+
+def _without_schedule(update: QueueUpdate) -> QueueUpdate:
+    """Leaves out all that takes waiting records. The leader may have planned it before a move."""
+    return replace(update, granted=(), selected=(), ahead=None, sorted=(), dropped=(), evicted=())
 
 
 def open_queue(machine: Partition, index: int, command: c.OpenQueue) -> c.Reply:
@@ -130,6 +137,8 @@ def _begin_kept_redrive(machine: Partition, command: c.Redrive) -> c.Reply:
     elif command.are_unsettled:
         stored = machine.stored_bits(command.base_offset, command.bits.bit_length())
         bits = queue.settled.unsettled(command.base_offset, command.bits & stored)
+        if command.moves_backlog:
+            bits = _waiting_among(queue, command.base_offset, bits)
         command = replace(command, bits=bits)
     else:
         bits = queue.letters_among(command.base_offset, command.bits)
@@ -140,12 +149,24 @@ def _begin_kept_redrive(machine: Partition, command: c.Redrive) -> c.Reply:
     return reply
 
 
+def _waiting_among(queue: Queue, base_offset: int, bits: int) -> int:
+    """Returns those of the unsettled records that are not leased, given up or cancelled."""
+    offsets = tuple(offsets_of(base_offset, bits))
+    waiting = {n: None for n in offsets if n >= queue.cursor and n not in queue.cancelled}
+    if offsets and offsets[0] < queue.cursor:
+        for row in queue.waiting.values():
+            among(row, offsets, waiting)
+    return bits_at([offset - base_offset for offset in waiting], bits.bit_length())
+
+
 def _end_kept_redrive(
     machine: Partition, command: c.EndRedrive, letters: DepartingLetters
 ) -> c.Reply:
     reply = machine.redrives.end(command)
     if command.have_arrived and machine.redrives.departing is None:
         _remove_letters(machine, letters, Cause.REDRIVE)
+    if letters.moves_backlog and (queue := machine.queues.get(letters.kept_by)) is not None:
+        queue.context.transaction_changes.add(queue.number)  # Its leader may lease again.
     return reply
 
 

@@ -158,6 +158,7 @@ from node.messaging.schedules.rounds import RoundRunner
 from node.messaging.schedules.service import ScheduleService
 from node.messaging.schedules.timer import ScheduleTimer
 from node.messaging.transactions.service import TransactionService
+from node.protocols.bodies import replacement_of
 from node.protocols.connection.registry import ConnectionRegistry
 from node.protocols.grpc.handlers import grpc_handlers, unlisted_client
 from node.protocols.grpc.origins import direct_origin
@@ -343,6 +344,7 @@ class Services:
             dead_letters=self._mover,
             events=self._events,
             admit_redrive=partial(admit_redrive, self._admission),
+            replace_body=replacement_of,
         )
         dispatchers = self._consuming.dispatchers
         self._gate: AppendGate = partial(self._dead_letters.admit, dispatchers)

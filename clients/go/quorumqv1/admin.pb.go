@@ -664,6 +664,7 @@ const (
 	OriginKind_ORIGIN_KIND_UNSPECIFIED OriginKind = 0
 	OriginKind_ORIGIN_KIND_DEAD_LETTER OriginKind = 1
 	OriginKind_ORIGIN_KIND_REDRIVE     OriginKind = 2
+	OriginKind_ORIGIN_KIND_MOVE        OriginKind = 3
 )
 
 // Enum value maps for OriginKind.
@@ -672,11 +673,13 @@ var (
 		0: "ORIGIN_KIND_UNSPECIFIED",
 		1: "ORIGIN_KIND_DEAD_LETTER",
 		2: "ORIGIN_KIND_REDRIVE",
+		3: "ORIGIN_KIND_MOVE",
 	}
 	OriginKind_value = map[string]int32{
 		"ORIGIN_KIND_UNSPECIFIED": 0,
 		"ORIGIN_KIND_DEAD_LETTER": 1,
 		"ORIGIN_KIND_REDRIVE":     2,
+		"ORIGIN_KIND_MOVE":        3,
 	}
 )
 
@@ -6907,6 +6910,10 @@ type RedriveRequest struct {
 	DestinationSubscription string                 `protobuf:"bytes,14,opt,name=destination_subscription,json=destinationSubscription,proto3" json:"destination_subscription,omitempty"`
 	AllowedTopics           []string               `protobuf:"bytes,15,rep,name=allowed_topics,json=allowedTopics,proto3" json:"allowed_topics,omitempty"`
 	KeptBy                  string                 `protobuf:"bytes,30,opt,name=kept_by,json=keptBy,proto3" json:"kept_by,omitempty"`
+	Filter                  string                 `protobuf:"bytes,31,opt,name=filter,proto3" json:"filter,omitempty"`
+	DedupIds                []string               `protobuf:"bytes,32,rep,name=dedup_ids,json=dedupIds,proto3" json:"dedup_ids,omitempty"`
+	MovesBacklog            bool                   `protobuf:"varint,33,opt,name=moves_backlog,json=movesBacklog,proto3" json:"moves_backlog,omitempty"`
+	Value                   []byte                 `protobuf:"bytes,34,opt,name=value,proto3,oneof" json:"value,omitempty"`
 	Consent                 []byte                 `protobuf:"bytes,16,opt,name=consent,proto3" json:"consent,omitempty"`
 	unknownFields           protoimpl.UnknownFields
 	sizeCache               protoimpl.SizeCache
@@ -7052,6 +7059,34 @@ func (x *RedriveRequest) GetKeptBy() string {
 		return x.KeptBy
 	}
 	return ""
+}
+
+func (x *RedriveRequest) GetFilter() string {
+	if x != nil {
+		return x.Filter
+	}
+	return ""
+}
+
+func (x *RedriveRequest) GetDedupIds() []string {
+	if x != nil {
+		return x.DedupIds
+	}
+	return nil
+}
+
+func (x *RedriveRequest) GetMovesBacklog() bool {
+	if x != nil {
+		return x.MovesBacklog
+	}
+	return false
+}
+
+func (x *RedriveRequest) GetValue() []byte {
+	if x != nil {
+		return x.Value
+	}
+	return nil
 }
 
 func (x *RedriveRequest) GetConsent() []byte {
@@ -9429,6 +9464,7 @@ type Operation struct {
 	Subscription     string                 `protobuf:"bytes,16,opt,name=subscription,proto3" json:"subscription,omitempty"`
 	DestinationTopic string                 `protobuf:"bytes,17,opt,name=destination_topic,json=destinationTopic,proto3" json:"destination_topic,omitempty"`
 	RecordsPerSMax   uint32                 `protobuf:"varint,18,opt,name=records_per_s_max,json=recordsPerSMax,proto3" json:"records_per_s_max,omitempty"`
+	MovesBacklog     bool                   `protobuf:"varint,19,opt,name=moves_backlog,json=movesBacklog,proto3" json:"moves_backlog,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -9587,6 +9623,13 @@ func (x *Operation) GetRecordsPerSMax() uint32 {
 		return x.RecordsPerSMax
 	}
 	return 0
+}
+
+func (x *Operation) GetMovesBacklog() bool {
+	if x != nil {
+		return x.MovesBacklog
+	}
+	return false
 }
 
 type GetOperationRequest struct {
@@ -13258,7 +13301,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x15CancelRecordsResponse\x122\n" +
 	"\aresults\x18\x01 \x03(\v2\x18.quorumq.v1.CancelResultR\aresults\x124\n" +
 	"\x16discarded_dead_letters\x18\x02 \x01(\x04R\x14discardedDeadLetters\x12\x1a\n" +
-	"\bwarnings\x18\x03 \x03(\tR\bwarnings\"\xe2\x05\n" +
+	"\bwarnings\x18\x03 \x03(\tR\bwarnings\"\xe1\x06\n" +
 	"\x0eRedriveRequest\x12*\n" +
 	"\x11dead_letter_topic\x18\x01 \x01(\tR\x0fdeadLetterTopic\x12!\n" +
 	"\fsource_topic\x18\x02 \x01(\tR\vsourceTopic\x12/\n" +
@@ -13277,12 +13320,17 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x11destination_topic\x18\r \x01(\tR\x10destinationTopic\x129\n" +
 	"\x18destination_subscription\x18\x0e \x01(\tR\x17destinationSubscription\x12%\n" +
 	"\x0eallowed_topics\x18\x0f \x03(\tR\rallowedTopics\x12\x17\n" +
-	"\akept_by\x18\x1e \x01(\tR\x06keptBy\x12\x18\n" +
+	"\akept_by\x18\x1e \x01(\tR\x06keptBy\x12\x16\n" +
+	"\x06filter\x18\x1f \x01(\tR\x06filter\x12\x1b\n" +
+	"\tdedup_ids\x18  \x03(\tR\bdedupIds\x12#\n" +
+	"\rmoves_backlog\x18! \x01(\bR\fmovesBacklog\x12\x19\n" +
+	"\x05value\x18\" \x01(\fH\x03R\x05value\x88\x01\x01\x12\x18\n" +
 	"\aconsent\x18\x10 \x01(\fR\aconsentB\x19\n" +
 	"\x17_source_subscription_idB\x06\n" +
 	"\x04_keyB\f\n" +
 	"\n" +
-	"_selection\"\x9d\x01\n" +
+	"_selectionB\b\n" +
+	"\x06_value\"\x9d\x01\n" +
 	"\x10RedriveSelection\x12*\n" +
 	"\x11dead_letter_topic\x18\x01 \x01(\tR\x0fdeadLetterTopic\x125\n" +
 	"\arecords\x18\x02 \x03(\v2\x1b.quorumq.v1.PartitionOffsetR\arecords\x12\x1b\n" +
@@ -13505,7 +13553,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12\"\n" +
 	"\rlost_node_ids\x18\x03 \x03(\x04R\vlostNodeIds\"F\n" +
 	"\x18RecoverPartitionResponse\x12*\n" +
-	"\x06leader\x18\x01 \x01(\v2\x12.quorumq.v1.LeaderR\x06leader\"\xa5\x05\n" +
+	"\x06leader\x18\x01 \x01(\v2\x12.quorumq.v1.LeaderR\x06leader\"\xca\x05\n" +
 	"\tOperation\x12!\n" +
 	"\foperation_id\x18\x01 \x01(\tR\voperationId\x12-\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x19.quorumq.v1.OperationKindR\x04kind\x120\n" +
@@ -13527,7 +13575,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\adiscard\x18\x0f \x01(\bR\adiscard\x12\"\n" +
 	"\fsubscription\x18\x10 \x01(\tR\fsubscription\x12+\n" +
 	"\x11destination_topic\x18\x11 \x01(\tR\x10destinationTopic\x12)\n" +
-	"\x11records_per_s_max\x18\x12 \x01(\rR\x0erecordsPerSMaxB\x0e\n" +
+	"\x11records_per_s_max\x18\x12 \x01(\rR\x0erecordsPerSMax\x12#\n" +
+	"\rmoves_backlog\x18\x13 \x01(\bR\fmovesBacklogB\x0e\n" +
 	"\f_ended_at_msB\f\n" +
 	"\n" +
 	"_partitionB\b\n" +
@@ -13919,12 +13968,13 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x16RECORD_PRESENCE_STORED\x10\x01\x12\x1b\n" +
 	"\x17RECORD_PRESENCE_DELETED\x10\x02\x12\x1f\n" +
 	"\x1bRECORD_PRESENCE_NOT_WRITTEN\x10\x03\x12\x1b\n" +
-	"\x17RECORD_PRESENCE_ABORTED\x10\x04*_\n" +
+	"\x17RECORD_PRESENCE_ABORTED\x10\x04*u\n" +
 	"\n" +
 	"OriginKind\x12\x1b\n" +
 	"\x17ORIGIN_KIND_UNSPECIFIED\x10\x00\x12\x1b\n" +
 	"\x17ORIGIN_KIND_DEAD_LETTER\x10\x01\x12\x17\n" +
-	"\x13ORIGIN_KIND_REDRIVE\x10\x02*\x8b\x03\n" +
+	"\x13ORIGIN_KIND_REDRIVE\x10\x02\x12\x14\n" +
+	"\x10ORIGIN_KIND_MOVE\x10\x03*\x8b\x03\n" +
 	"\n" +
 	"TraceState\x12\x1b\n" +
 	"\x17TRACE_STATE_UNSPECIFIED\x10\x00\x12\x17\n" +

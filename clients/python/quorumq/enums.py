@@ -129,6 +129,7 @@ class OriginKind(IntEnum):
     UNSPECIFIED = 0
     DEAD_LETTER = 1
     REDRIVE = 2
+    MOVE = 3
 
 
 class RemovalCause(IntEnum):

@@ -14,7 +14,7 @@ from node.api.access.rules import AccessRule, denied, on_cluster, require
 from node.api.auth.permissions import Action, Permission
 from node.api.context import RequestContext
 from node.base.rpc.errors import RequestRefused
-from node.delivery.dead_letters.selection import decode_arguments
+from node.delivery.dead_letters.selection import decode_arguments, only_queue_of
 from node.delivery.kafka_groups.configs import stored_configs
 from node.v1.authors_pb2 import Authorship
 from quorumq.v1.admin_pb2 import RedriveRequest
@@ -37,13 +37,26 @@ def redrive_source_rights(request: RedriveRequest, context: RequestContext) -> I
         yield REDRIVE_ANYWHERE
 
 
+def redrive_body_rights(request: RedriveRequest, context: RequestContext) -> Iterator[Permission]:
+    """Yields the rights to read and to write bodies. A filter reveals them through its count, and
+    a move through its destination. A new body amounts to a new message."""
+    topic = request.dead_letter_topic or request.selection.dead_letter_topic
+    if request.filter or request.moves_backlog:
+        yield Permission(Action.CONSUME, context.qualify(topic), only_queue_of(request) or None)
+    if request.HasField("value") and not (request.destination_topic or request.dry_run):
+        receiver = topic if request.kept_by else request.source_topic
+        if receiver:  # Without one, `redrive_source_rights` asks for as much.
+            yield Permission(Action.PRODUCE, context.qualify(receiver))
+
+
 def admit_redrive(admission: Admission, topic: str, arguments: bytes) -> None:
     """Checks a running redrive of this dead-letter topic. Raises RequestRefused."""
     stored = Authorship.FromString(arguments)
     context = author_context(admission, stored.author, stored.user_number)
     request = decode_arguments(arguments)
     needed = (
-        Permission(Action.ADMIN, topic, request.kept_by or None),
+        Permission(Action.ADMIN, topic, only_queue_of(request) or None),
+        *redrive_body_rights(request, context),
         *REDRIVE_DESTINATION(request, context),
         *redrive_source_rights(request, context),
     )

@@ -45,7 +45,7 @@ from node.api.topics.definitions import DefinitionsApi
 from node.api.topics.group_deletion import delete_consumer_group
 from node.api.topics.topology import TopologyApi
 from node.base.rpc.call import Deadline
-from node.delivery.dead_letters.selection import decode_arguments
+from node.delivery.dead_letters.selection import decode_arguments, only_queue_of
 from node.messaging.routing.barrier import TopologyBarrier
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_access import FRESH_S
@@ -182,6 +182,7 @@ class AdminApi:
             _redrive_topic_rule,
             AccessRule(None, "allowed_topics"),
             dead_letter_rights.REDRIVE_DESTINATION,
+            dead_letter_rights.redrive_body_rights,
         )
 
     def _add_monitoring_calls(self, service: AdminService, admission: Admission) -> None:
@@ -309,8 +310,10 @@ class AdminApi:
         operation = self._catalog.operation(request.operation_id)
         topic_name = operation.owner_name if operation else ""
         is_redrive = operation is not None and operation.kind == OperationKind.REDRIVE
-        kept_by = decode_arguments(operation.arguments).kept_by if operation and is_redrive else ""
-        on_topic = Permission(action, topic_name or None, kept_by or None)
+        queue = ""
+        if operation and is_redrive:
+            queue = only_queue_of(decode_arguments(operation.arguments))
+        on_topic = Permission(action, topic_name or None, queue or None)
         # A denial names the cluster, so that it does not reveal the topic.
         yield on_topic if context.has(on_topic) else Permission(action, effects=(on_topic,))
 
@@ -379,7 +382,8 @@ def _redrive_topic_rule(
 ) -> Iterator[Permission]:
     """A request with a selection names its dead-letter topic there."""
     prefix = "selection." if request.HasField("selection") else ""
-    yield from AccessRule(Action.ADMIN, prefix + "dead_letter_topic", "kept_by")(request, context)
+    queue = "subscription" if request.moves_backlog else "kept_by"
+    yield from AccessRule(Action.ADMIN, prefix + "dead_letter_topic", queue)(request, context)
 
 
 def _alter_topic_rule(
@@ -423,5 +427,6 @@ REMOVAL_RULES: dict[str, tuple[Rule, ...]] = {  # by the fields of PreviewRemova
         AccessRule(None, "selection.dead_letter_topic"),
         AccessRule(None, "source_topic"),
         _redrive_topic_rule,
+        dead_letter_rights.redrive_body_rights,
     ),
 }

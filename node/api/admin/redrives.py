@@ -4,7 +4,8 @@ A redrive sends the records of a dead-letter topic back to their *sources*, the 
 them up, or discards them.
 
 A *move* is a redrive that empties a queue, or has another destination than the sources of its
-records. A *selection* names the records by position or by their exact reason.
+records. A *selection* names the records by position or by their exact reason. A request with
+`moves_backlog` takes the messages that wait in an ordinary queue, and no dead letters.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from node.api.admin.operations import AdminOperations
 from node.api.admin.scans import OFFSET_MAX
 from node.base.background.timing import RETRY_S, poll_until
 from node.base.consent import counted_ends, parsed
+from node.base.filters.cel import FilterError, search_filter
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, check_within
 from node.base.rpc.field_masks import refuse_unknown_fields
@@ -28,6 +30,8 @@ from node.delivery.dead_letters.selection import (
     encode_arguments,
     has_other_subscriptions,
     is_move,
+    names_records,
+    needs_record_moves,
 )
 from node.delivery.dead_letters.targets import TargetFinder
 from node.delivery.subscriptions.views import SubscriptionViews
@@ -40,6 +44,7 @@ from node.store.metadata.topics.model import Subscription, SubscriptionKind, Top
 from quorumq.v1 import admin_pb2 as pb
 
 REDRIVE_BYTES_MAX = 16_384  # of a request: the catalog keeps it for a day
+VALUE_BYTES_MAX = 65_536  # of a new body, which the catalog keeps in addition
 _COUNT_TIMEOUT_S = 2.0
 SOURCES_BYTES_MAX = 12_000  # The operation stores their names.
 _SEARCH_TIMEOUT_S = 5.0
@@ -66,6 +71,9 @@ class AdminRedrives:
         else:
             topic = await self.access.topic(request.dead_letter_topic, None, deadline)
         require_writable(self.access.catalog, topic.number)
+        if needs_record_moves(request):
+            _check_record_options(request)
+            await self.router.ensure_cluster_version(features.RECORD_MOVES)
         if request.kept_by:
             if request.subscription:
                 raise bad_request("kept_by", "cannot be combined with subscription")
@@ -89,10 +97,9 @@ class AdminRedrives:
         if not (request.discard or is_hidden):
             await self._require_source(request, deadline)
         steps_total = await self._prepare_move(topic, resolved, deadline)
-        if resolved.ByteSize() > REDRIVE_BYTES_MAX:
-            text = (
-                f"has {resolved.ByteSize()} bytes with all filters, {REDRIVE_BYTES_MAX} are allowed"
-            )
+        size = resolved.ByteSize() - len(resolved.value)
+        if size > REDRIVE_BYTES_MAX:
+            text = f"has {size} bytes with all filters, {REDRIVE_BYTES_MAX} are allowed"
             raise bad_request("key", text)
         start = c.StartOperation(
             kind=OperationKind.REDRIVE,
@@ -161,14 +168,20 @@ class AdminRedrives:
             if wanted.discard:
                 raise bad_request("destination_topic", "cannot be combined with discard")
             if wanted.destination_topic == topic.name:
-                raise bad_request("destination_topic", "is the dead-letter topic itself")
-            await self._queue(wanted.destination_topic, wanted.destination_subscription, deadline)
+                _check_own_topic(wanted)
+            target = await self._queue(
+                wanted.destination_topic, wanted.destination_subscription, deadline
+            )
+            require_writable(self.access.catalog, target.topic)
         if not wanted.subscription:
             return 0
         queue = await self._queue(topic.name, wanted.subscription, deadline)
-        self._refuse_concurrent_redrive(topic)
+        if not wanted.moves_backlog:  # The repeat of a move gets the operation that is running.
+            self._refuse_concurrent_redrive(topic)
         if not wanted.dry_run and has_other_subscriptions(self.access.catalog, topic.number):
             await self.router.ensure_cluster_version(features.CONSENT)
+        if wanted.moves_backlog and (wanted.filter or names_records(wanted)):
+            return len(wanted.selection.records)
         count = await self._count_unsettled(topic, queue, deadline)
         return min(count, wanted.max_records or count)
 
@@ -191,6 +204,34 @@ class AdminRedrives:
         if row.kind is not SubscriptionKind.QUEUE:
             raise bad_request("subscription", f"{name} of {topic} is of kind STREAM, not QUEUE")
         return row
+
+
+def _check_record_options(request: pb.RedriveRequest) -> None:
+    """Validates the filter, a new body and a move of a backlog. Raises RequestRefused."""
+    if request.filter:
+        try:
+            search_filter(request.filter)
+        except FilterError as error:
+            raise bad_request("filter", f"is not valid: {error}") from error
+    if "" in request.dedup_ids:
+        raise bad_request("dedup_ids", "has an empty id")
+    if request.moves_backlog and not (request.subscription and request.destination_topic):
+        raise bad_request("moves_backlog", "needs a subscription and a destination")
+    if not request.HasField("value"):
+        return
+    if request.discard or len(request.selection.records) != 1:
+        raise bad_request("value", "replaces the body of one record, which the selection names")
+    if len(request.value) > VALUE_BYTES_MAX:
+        raise bad_request("value", f"has {len(request.value)} bytes, {VALUE_BYTES_MAX} are allowed")
+
+
+def _check_own_topic(wanted: pb.RedriveRequest) -> None:
+    """Lets only a corrected message stay in its topic, and then in its queue. Another subscription
+    has its own copy already. Raises RequestRefused."""
+    if not wanted.moves_backlog:
+        raise bad_request("destination_topic", "is the dead-letter topic itself")
+    if not wanted.HasField("value") or wanted.destination_subscription != wanted.subscription:
+        raise bad_request("destination_topic", "is the topic that has these messages already")
 
 
 async def sources_of(

@@ -320,7 +320,12 @@ def _administrative_events(
             yield StoredEvent(operation, topic_resource(request.name), detail="it got another name")
         case admin_pb2.RedriveRequest(dry_run=False):
             verb = "discards" if request.discard else "moves"
-            detail = f"operation {response.operation.operation_id} {verb} dead letters"
+            queue = request.subscription
+            what = f"messages of {queue}" if request.moves_backlog else "dead letters"
+            detail = f"operation {response.operation.operation_id} {verb} {what}"
+            if request.HasField("value"):
+                (at,) = request.selection.records
+                detail += f", and replaces the body of {at.partition}:{at.offset}"
             yield StoredEvent(operation, topic_resource(response.operation.topic), detail=detail)
         case admin_pb2.RecoverPartitionRequest():
             detail = f"partition {request.partition} may have lost its latest records"

@@ -18,6 +18,7 @@ from node.cli.framework.output import as_dict, shown
 from node.cli.messages import letter_search
 from node.cli.messages.kept_letters import keepers_of, list_kept, summarize_kept
 from node.cli.messages.merged_reader import read_by_time, warn_of_transactions
+from node.cli.messages.record_moves import read_body
 from node.cli.messages.search import Search, search_options
 from node.cli.messages.topic_letters import list_unsettled, read_all, read_listed, reader_factory
 from node.cli.nodes.operations import operate, wait_option
@@ -106,8 +107,9 @@ async def _warn_of_delays(client: Client, topic: str) -> bool:
 @limit_option("--count", default=100, help="Maximum number of dead letters to show.")
 @_kept_by
 @search_options
+@option.flag("--bodies", help="Add the bodies to the table. Other formats always have them.")
 def list_letters(
-    dead_letter_topic: str, count: int, kept_by: str | None, search: Search | None
+    dead_letter_topic: str, count: int, kept_by: str | None, search: Search | None, bodies: bool
 ) -> None:
     """List unsettled dead letters, oldest first, with their source and failure reason."""
     rows, other_count = session.run(
@@ -122,7 +124,7 @@ def list_letters(
             f" `quorumq read {dead_letter_topic}` shows them{ended}"
         )
     rows = limited(rows, count, "--count")
-    session.current_output().items(rows, _COLUMNS)
+    session.current_output().items(rows, (*_COLUMNS, ("value", "value")) if bodies else _COLUMNS)
 
 
 async def _oldest_letters(
@@ -213,6 +215,11 @@ def summary(
     metavar="TOPIC SUBSCRIPTION",
     help="Move the records to this queue instead of their sources.",
 )
+@click.option(
+    "--value-file",
+    type=click.File("rb"),
+    help="The file with a new body for the one --record, or - for standard input.",
+)
 @_dry_run
 @session.yes_option
 @wait_option
@@ -276,6 +283,8 @@ def _check_filters(filters: dict[str, Any]) -> None:
         raise click.UsageError("--unsettled-in and --to need names that are not empty")
     if filters["subscription"] is not None and filters["topic"] is None:
         raise click.UsageError("--subscription needs --topic: each topic has its own")
+    if filters.get("value_file") and len(filters["records"]) != 1:
+        raise click.UsageError("--value-file needs exactly one --record")
 
 
 def _redrive_or_purge(
@@ -290,7 +299,6 @@ def _redrive_or_purge(
     **filters: Any,
 ) -> None:
     _check_filters(filters)
-    key = filters["key"]
     records = [
         session.parse_number_pair(text, form="PARTITION:OFFSET") for text in filters["records"]
     ]
@@ -305,13 +313,14 @@ def _redrive_or_purge(
         source_topic=filters["topic"],
         source_subscription=filters["subscription"],
         reason_contains=filters["reason"],
-        key=None if key is None else key.encode(),
+        key=None if filters["key"] is None else filters["key"].encode(),
         max_records=filters["count"],
         records_per_s_max=rate,
         dry_run=dry_run,
         discard=discard,
         subscription=filters.get("unsettled_in"),
         kept_by=keeper,
+        value=read_body(filters["value_file"]) if filters.get("value_file") else None,
     )
     if destination := filters.get("destination"):
         request.destination_topic, request.destination_subscription = destination

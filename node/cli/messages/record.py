@@ -14,6 +14,7 @@ from node.cli.framework.listings import limited
 from node.cli.framework.numbers import limit_option
 from node.cli.framework.output import as_dict, record_dict, shown_time
 from node.cli.framework.session import change, current_output, parse_number_pair, run, yes_option
+from node.cli.messages import record_moves
 from node.cli.messages.merged_reader import warn_of_transactions
 from node.cli.messages.queue_search import cancel_matches, matching
 from node.cli.messages.read import readable_value, start_option
@@ -51,7 +52,11 @@ _CANCEL_COLUMNS = (
 
 @click.group("record", cls=CommandGroup)
 def command() -> None:
-    """Inspect and cancel records."""
+    """Inspect, move, correct and cancel records."""
+
+
+command.add_command(record_moves.move)
+command.add_command(record_moves.replace)
 
 
 @command.command("get")

@@ -88,7 +88,8 @@ def _record(trace: pb.RecordTrace, title: str) -> Iterator[str]:
 
 
 def _origin(origin: pb.RecordOrigin) -> str:
-    kind = "dead letter" if origin.kind == pb.ORIGIN_KIND_DEAD_LETTER else "redriven copy"
+    kinds = {pb.ORIGIN_KIND_DEAD_LETTER: "dead letter", pb.ORIGIN_KIND_MOVE: "moved copy"}
+    kind = kinds.get(origin.kind, "redriven copy")
     if not origin.topic:
         return kind
     position = f" {origin.partition}:{origin.offset}" if origin.HasField("offset") else ""

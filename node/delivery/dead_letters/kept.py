@@ -106,6 +106,7 @@ class RecordReader:
     def __init__(self, local: LocalReplica) -> None:
         self._local = local
         self._fetcher = Fetcher()
+        self.append_time_ms = 0  # of the record that was read last
         self._base_offset = 0
         self._bodies: list[bytes] = []  # of the batch that was read last
 
@@ -116,6 +117,7 @@ class RecordReader:
             if not batches or batches[0].row.base_offset > offset:
                 return None
             self._base_offset = batches[0].row.base_offset
+            self.append_time_ms = batches[0].row.append_time_ms
             self._bodies = list(records_of(batches[0].batch))
         return Record.FromString(self._bodies[offset - self._base_offset])
 

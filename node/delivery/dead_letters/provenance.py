@@ -149,6 +149,14 @@ class NotesBuilder:
         return self._notes.SerializeToString() if self._is_complete else b""
 
 
+def move_notes(topic: Topic, partition: int, subscription: str, offsets: list[int]) -> bytes:
+    """Returns the RedriveNotes of copies that a move has taken from a queue's backlog."""
+    source = pb.LetterDetails(
+        topic=topic.name, topic_id=topic.topic_id, partition=partition, subscription=subscription
+    )
+    return pb.RedriveNotes(moved_from=source, moved_offsets=offsets).SerializeToString()
+
+
 def former_id(topic: Topic) -> str:
     """Returns a topic's id in its backup or at its mirror's source, which older notes name."""
     return topic.source_id or topic.restored_by.rpartition(" ")[2]

@@ -47,6 +47,10 @@ _OTHERS_STAY = (
     "It also skips messages that no queue has given up, such as those of an SNS subscription's"
     " RedrivePolicy. `quorumq dlq redrive` moves these with --unsettled-in and --to."
 )
+_NONE_WAITING = (
+    "Nothing was moved, because no waiting message matches. It may have been processed, given up,"
+    " cancelled, or already moved or replaced."
+)
 _NONE_DELETED = (
     "Nothing was deleted, because no stored dead letter matches. A redrive, a purge or retention"
     " may have removed them, or they may follow the records of an open transaction."
@@ -83,6 +87,8 @@ class _Progress:
             self.stuck = self.stuck or answer.stuck_error
 
     def final_message(self) -> str:
+        if self.wanted.moves_backlog:
+            return self._message_of_move()
         if self.stuck is not None:
             return f"{self.stuck_records} dead letters stay where they are: {self.stuck.message}"
         if self.count:
@@ -90,6 +96,15 @@ class _Progress:
         if self.wanted.discard:
             return _NONE_DELETED
         return _NONE_MOVED if self.wanted.subscription else f"{_NONE_MOVED} {_OTHERS_STAY}"
+
+    def _message_of_move(self) -> str:
+        if self.stuck is not None:
+            return f"{self.count} moved, and other messages stay: {self.stuck.message}"
+        if not self.count:
+            return _NONE_WAITING
+        named = len({(one.partition, one.offset) for one in self.wanted.selection.records})
+        missing = named - self.count
+        return f"{missing} of the {named} named messages were not moved." if missing > 0 else ""
 
 
 @dataclass(eq=False)
@@ -169,7 +184,7 @@ class RedriveCoordinator:
                 self.admit(present.name, operation.arguments)
             except RequestRefused as refused:
                 progress.stuck = refused.error
-                text = f"the remaining dead letters stay where they are: {refused.error.message}"
+                text = f"the remaining records stay where they are: {refused.error.message}"
                 await self._end(operation, progress, text)
                 return False
             began_at = loop.time()
@@ -194,7 +209,8 @@ class RedriveCoordinator:
                 await asyncio.sleep(retry_after_s(failures))
                 continue
             failures = 0
-            progress.status = ""
+            is_search = wanted.filter and not answer.has_ended
+            progress.status = f"searches from offset {answer.next_offset}" if is_search else ""
             position = answer.next_offset
             is_done = answer.has_ended
             progress.add_step(answer)

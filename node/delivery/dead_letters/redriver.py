@@ -11,6 +11,9 @@ and moves them. A letter is *stuck* if no destination can take it, and then stay
 
 Letters that a queue keeps (kept.py) move in the same way, but leave only that queue. So does the
 backlog of one queue, if the topic has other subscriptions.
+
+A request with `moves_backlog` takes the waiting records of a queue that may have consumers
+(backlog.py). That queue leases nothing in the partition until each transfer has ended.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ import asyncio
 import logging
 import sys
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 from weakref import WeakValueDictionary
@@ -31,12 +34,14 @@ from cluster.tasks import TaskGroup
 from node.base.background.timing import every
 from node.base.consent import counted_ends
 from node.base.counters import NodeCounters
+from node.base.filters.cel import BodyTooLarge, RecordFilter, search_filter
 from node.base.filters.topic_filters import name_fault
 from node.base.records.batches import batch_of, records_of
 from node.base.records.ingest import FEATURES, SCHEDULED, ingest_steps
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.work.pace import in_turns, pause_if_due
+from node.delivery.dead_letters.backlog import Backlog, Browse, fix_times
 from node.delivery.dead_letters.kept import FailureReader, KeptLetters, RecordReader
 from node.delivery.dead_letters.letters import (
     LIMITS,
@@ -48,7 +53,12 @@ from node.delivery.dead_letters.letters import (
     without_letter,
 )
 from node.delivery.dead_letters.pending import PendingLetters
-from node.delivery.dead_letters.provenance import LetterRecognizer, NotesBuilder, append_of
+from node.delivery.dead_letters.provenance import (
+    LetterRecognizer,
+    NotesBuilder,
+    append_of,
+    move_notes,
+)
 from node.delivery.dead_letters.selection import (
     decode_arguments,
     has_other_subscriptions,
@@ -84,6 +94,7 @@ from node.store.storage.disk_watch import DiskRoom
 from node.store.storage.record_index import RecordRow
 from node.v1 import command_pb2
 from node.v1 import consume_pb2 as pb
+from node.v1.monitoring_pb2 import RedriveNotes
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import records_pb2
 
@@ -91,6 +102,7 @@ logger = logging.getLogger(__name__)
 
 # These bound what one step moves, which is at least one record, and what it scans.
 _STEP_BYTES = 256 << 10
+_MOVE_STEP_BYTES = 1 << 20  # A move has read a page of this size anyway.
 _STEP_RECORDS = 1_000
 _SCANNED_MAX = 10_000
 _KEPT_SPAN_MAX = 100_000
@@ -103,7 +115,13 @@ _NO_MQTT_TOPIC = RequestRefused(
     "BAD_REQUEST", "MQTT clients cannot receive a record whose subject or key is no MQTT topic"
 )
 _BARE = RequestRefused("BAD_REQUEST", "the dead letter was stored without a copy of its record")
-_FULL = RequestRefused("QUOTA", "the queue has reached a limit; redrive when it has room")
+_FULL = RequestRefused("QUOTA", "the queue has reached a limit; repeat when it has room")
+_LEASED = RequestRefused(
+    "OPERATION_CONFLICT", "a consumer holds a message; pause the queue, and repeat the request"
+)
+_UNSEARCHED = RequestRefused(
+    "RECORD_TOO_LARGE", "a body is too large for the filter; select the record by its position"
+)
 _TOO_LARGE = RequestRefused("RECORD_TOO_LARGE", "a record exceeds the queue's record_bytes_max")
 _TOO_SCATTERED = RequestRefused(
     "QUOTA", "too many records have left the middle of the queue; consume its head first"
@@ -113,6 +131,8 @@ _FIRST_EPOCH = 1  # Every partition that existed before a growth refuses it.
 _PERMANENT_ERRORS = ("MALFORMED_BATCH", "RECORD_TOO_LARGE", "BATCH_TOO_LARGE")
 
 _Original = tuple[Letter | None, records_pb2.Record]
+# This returns the fields that change if a record gets a new body, or raises RequestRefused.
+ReplaceBody = Callable[[records_pb2.Record, bytes], records_pb2.Record]
 
 
 @dataclass(slots=True)
@@ -149,9 +169,11 @@ class _Selection:
 
     wanted: admin.RedriveRequest
     next_offset: int
-    # These two are as in Redrive.
+    # These three are as in Redrive.
     kept_by: str = ""
     are_unsettled: bool = False
+    replacement: bytes = b""
+    filter: RecordFilter | None = None  # compiled from `wanted`
     letters: dict[_Destination, list[int]] = field(default_factory=dict)
     count: int = 0
     size: int = 0
@@ -160,6 +182,10 @@ class _Selection:
     # This caches the destination of each source topic and subscription.
     queues: dict[tuple[str, str], _Queue | RequestRefused] = field(default_factory=dict)
     rooms: dict[_Destination, Room] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        if self.wanted.filter:
+            self.filter = search_filter(self.wanted.filter)
 
     def add_stuck(self, count: int, refused: RequestRefused) -> None:
         """Counts records that have no usable destination."""
@@ -176,6 +202,8 @@ class Redriver:
     tasks: TaskGroup
     disk: DiskRoom
     counters: NodeCounters
+    browse: Browse
+    replace_body: ReplaceBody
 
     def __post_init__(self) -> None:
         offer = self.router.offer
@@ -229,11 +257,15 @@ class Redriver:
                 state = known or await self._redrive(local, Redrive(UNSTAMPED, request.operation))
             count_left = request.count_max - state.count
             find = self._find_kept if wanted.kept_by else self._find
+            if wanted.moves_backlog:
+                find = self._find_backlog
             end = min(state.end_offset, self._consented_end(local, wanted))
             selection = await find(local, wanted, request.from_offset, end, count_left)
             if wanted.dry_run:
                 state.count = selection.count
             else:
+                if wanted.moves_backlog or selection.replacement:
+                    await self.router.ensure_machine_version(local, features.RECORD_MOVES)
                 await self._spare_other_subscriptions(local, selection)
                 for destination, offsets in selection.letters.items():
                     state = await self._move(
@@ -257,7 +289,8 @@ class Redriver:
         """Makes a move of one queue's records leave them in the topic, if others need them."""
         catalog = self.router.catalog
         name = selection.wanted.subscription
-        if not (name and selection.letters and has_other_subscriptions(catalog, local.topic)):
+        is_spared = selection.wanted.moves_backlog or has_other_subscriptions(catalog, local.topic)
+        if not (name and selection.letters and is_spared):
             return
         await self.router.ensure_machine_version(local, features.CONSENT)
         row = catalog.subscription_by_name(local.topic, name)
@@ -282,8 +315,14 @@ class Redriver:
         bits = sum(1 << (offset - offsets[0]) for offset in offsets)  # bit 0 is the first offset
         keeper = selection.kept_by, selection.are_unsettled
         command = Redrive(UNSTAMPED, operation, offsets[0], bits, *to, *keeper)
+        command.moves_backlog = selection.wanted.moves_backlog
+        command.replacement = selection.replacement
         state = await self._redrive(local, command)
-        if local.store.machine.redrives.departing is None:
+        departing = local.store.machine.redrives.departing
+        departing_count = departing.bits.bit_count() if departing else 0
+        if command.moves_backlog and departing_count < len(offsets):  # A consumer was faster.
+            selection.add_stuck(len(offsets) - departing_count, _LEASED)
+        if departing is None:
             return state  # deleted
         refused = await self._finish(local)
         if refused is not None and refused.reason == "STALE_PARTITIONS":
@@ -294,7 +333,7 @@ class Redriver:
             await self._move(local, operation, to, offsets[:half], selection)
             return await self._move(local, operation, to, offsets[half:], selection)
         if refused is not None:
-            selection.add_stuck(len(offsets), refused)
+            selection.add_stuck(departing_count, refused)
         return local.store.machine.redrives.state_of(operation) or state
 
     async def _redrive(self, local: LocalReplica, command: Redrive | EndRedrive) -> Redriven:
@@ -327,11 +366,13 @@ class Redriver:
             return _GONE
         if source is None:
             raise RequestRefused("TOPIC_NOT_FOUND", "the dead-letter topic was deleted")
-        are_kept = letters.kept_by and not letters.are_unsettled
-        read = _read_departing_kept if are_kept else _read_departing
+        stay_in_topic = letters.moves_backlog or (letters.kept_by and not letters.are_unsettled)
+        read = _read_departing_kept if stay_in_topic else _read_departing
         originals, records, notes = await read(catalog, local, source, letters)
         if not records:
             return None  # Retention has removed them.
+        if letters.replacement:
+            notes += RedriveNotes(is_body_replaced=True).SerializeToString()
         request = pb.DeadLettersRequest(
             topic_id=numbered_by(self.router, local, source),
             partition=local.partition,
@@ -339,6 +380,7 @@ class Redriver:
             first_number=letters.first_number,
             batch=batch_of(records),
             redrive_notes=notes,
+            keeps_times=letters.moves_backlog,
             sender_group_id=local.group_id,
             sender_index=local.group.applied_index,
             partition_epoch=_epoch_of(target, letters.partition, originals),
@@ -437,19 +479,91 @@ class Redriver:
             await pause_if_due()
         return selection
 
+    async def _find_backlog(
+        self,
+        local: LocalReplica,
+        wanted: admin.RedriveRequest,
+        position: int,
+        end: int,
+        count_max: int,
+    ) -> _Selection:
+        """Works like `_find` for the waiting records of a queue."""
+        selection = _Selection(wanted, end)
+        catalog = self.router.catalog
+        if (topic := catalog.topic(local.topic)) is None:
+            raise RequestRefused("TOPIC_NOT_FOUND", "the topic was deleted")
+        try:
+            backlog = Backlog(catalog, local, wanted.subscription, self.browse)
+        except RequestRefused as unmovable:
+            selection.add_stuck(0, unmovable)
+            return selection
+        letter = _letter_within(topic, local.partition)
+        reader = RecordReader(local)
+        selected = selected_offsets(wanted, local.partition)
+        first = _next_candidate(local, selected, position, end)
+        page = await backlog.page(first, _STEP_RECORDS if selected is None else 1)
+        after_page = int(page.next_page_token or end)
+        selection.next_offset = min(_next_candidate(local, selected, after_page, end), end)
+        for shown in page.records:
+            offset = shown.offset
+            is_full = selection.count >= count_max or selection.size >= _MOVE_STEP_BYTES
+            is_far = offset - page.records[0].offset > _KEPT_SPAN_MAX
+            if offset >= end or is_full or is_far:
+                selection.next_offset = min(offset, end)
+                break
+            if _next_candidate(local, selected, offset, end) != offset:
+                continue
+            # A page omits large records.
+            record = shown.record if shown.HasField("record") else await reader.record_at(offset)
+            if record is None:
+                continue
+            is_leased = shown.state == admin.RECORD_STATE_LEASED
+            refused = await self._consider(selection, offset, letter, record, is_leased=is_leased)
+            if refused is _FULL:  # Later records must not overtake this one when there is room.
+                selection.next_offset = end
+                break
+            await pause_if_due()
+        return selection
+
     async def _consider(
-        self, selection: _Selection, offset: int, letter: Letter, record: records_pb2.Record
-    ) -> None:
-        """Adds a letter to the selection, if it matches and has a destination."""
+        self,
+        selection: _Selection,
+        offset: int,
+        letter: Letter,
+        record: records_pb2.Record,
+        *,
+        is_leased: bool = False,
+    ) -> RequestRefused | None:
+        """Adds a letter to the selection if it matches, or returns why it is stuck."""
         if not _is_wanted(selection.wanted, letter, record):
-            return
-        destination = await self._destination_of(selection, letter, record)
+            return None
+        try:
+            if selection.filter and not await in_turns(selection.filter.steps(record)):
+                return None
+        except BodyTooLarge:
+            selection.add_stuck(1, _UNSEARCHED)
+            return _UNSEARCHED
+        refused = _LEASED if is_leased else self._replace(selection, record)
+        destination = refused or await self._destination_of(selection, letter, record)
         if isinstance(destination, RequestRefused):
             selection.add_stuck(1, destination)
-            return
+            return destination
         selection.letters.setdefault(destination, []).append(offset)
         selection.count += 1
         selection.size += record.ByteSize()
+        return None
+
+    def _replace(self, selection: _Selection, record: records_pb2.Record) -> RequestRefused | None:
+        """Gives the record the request's body, if it has one, or returns why that does not fit."""
+        if not selection.wanted.HasField("value"):
+            return None
+        try:
+            replacement = self.replace_body(record, selection.wanted.value)
+        except RequestRefused as refused:
+            return refused
+        record.MergeFrom(replacement)
+        selection.replacement = replacement.SerializeToString()
+        return None
 
     async def _destination_of(
         self, selection: _Selection, letter: Letter, record: records_pb2.Record
@@ -475,7 +589,7 @@ class Redriver:
         if len(record.value) > settings_of(queue.topic).limits.record_bytes_max:
             return _TOO_LARGE
         if to not in selection.rooms:
-            selection.rooms[to] = await self._room_in(queue, partition)
+            selection.rooms[to] = await self._room_in(queue, partition, wanted)
         return to if selection.rooms[to].take(record) else _FULL
 
     async def _queue_of(
@@ -506,7 +620,7 @@ class Redriver:
             return RequestRefused("SUBSCRIPTION_NOT_FOUND", text)
         return _Queue(topic, row, is_mqtt_queue(self.router.catalog, row))
 
-    async def _room_in(self, queue: _Queue, partition: int) -> Room:
+    async def _room_in(self, queue: _Queue, partition: int, wanted: admin.RedriveRequest) -> Room:
         """Returns what fits within a queue's length limits and its topic's `retention_bytes`.
 
         This precedes the departure. Afterwards the destination could not refuse the letters,
@@ -516,7 +630,8 @@ class Redriver:
         rules = settings_with_policies(catalog, queue.row).rules or QueueRules()
         retention_bytes = effective_settings(catalog, queue.topic).retention_bytes
         room = Room()
-        if not (rules.has_length_limit or retention_bytes):
+        # A move holds up its source until it is stored, so it first asks if the leader is there.
+        if not (rules.has_length_limit or retention_bytes or wanted.moves_backlog):
             return room
         group_id = queue.topic.group_ids[partition]
         request = pb.RedriveBacklogRequest(subscription_id=queue.row.subscription_id)
@@ -556,12 +671,16 @@ class Redriver:
             raise RequestRefused("NO_LEADER", f"{subscription_id} has not begun here yet")
         await depend_on_sender(self.router.catalog, local, request)
         append, _ = await in_turns(ingest_steps(request.batch, LIMITS, has_producer=False))
-        # The records are delivered at once, regardless of their former delay or time to live.
         columns = command_pb2.Columns.FromString(append.columns)
         kept = command_pb2.Columns(subscription_id=subscription_id, priorities=columns.priorities)
+        if request.keeps_times:
+            kept.deliver_at_ms.extend(columns.deliver_at_ms)
+            kept.expires_at_ms.extend(columns.expires_at_ms)
+        else:  # Dead letters are delivered at once, whatever their former delay or time to live.
+            append.features &= ~SCHEDULED
         kept.redrive_notes = request.redrive_notes
         append.columns = kept.SerializeToString()
-        append.features = append.features & ~SCHEDULED | ADDRESSED
+        append.features |= ADDRESSED
         if kept.priorities:
             append.features |= FEATURES["priority"]
         append.origin = DeadLetterOrigin(
@@ -597,6 +716,9 @@ async def _read_departing(
         for offset in offsets[bisect_left(offsets, row.base_offset) : done]:
             body = bodies[offset - row.base_offset]
             record = records_pb2.Record.FromString(body)
+            if letters.replacement:
+                record.MergeFromString(letters.replacement)
+                body = record.SerializeToString()
             letter = recognizer.letter_of(record, row)
             originals.append((letter, record))
             records.append(without_letter(body, is_letter=letter is not None))
@@ -608,17 +730,32 @@ async def _read_departing(
 async def _read_departing_kept(
     catalog: TopicCatalog, local: LocalReplica, topic: Topic, letters: DepartingLetters
 ) -> tuple[list[_Original], list[bytes], bytes]:
-    """Works like `_read_departing` for kept letters, whose records have no headers to remove."""
+    """Works like `_read_departing` for kept letters and moves, which have no headers to remove."""
     originals = list[_Original]()
-    letter = Letter("", topic.name, local.partition, "", at_ms=topic.created_at_ms)
+    offsets = list[int]()
+    letter = _letter_within(topic, local.partition)
     reader = RecordReader(local)
     for offset in offsets_of(letters.base_offset, letters.bits):
         if (record := await reader.record_at(offset)) is not None:
-            record.ClearField("due")
-            record.ClearField("expiry")
+            record.MergeFromString(letters.replacement)
+            if letters.moves_backlog:
+                fix_times(record, reader.append_time_ms)
+            else:
+                record.ClearField("due")
+                record.ClearField("expiry")
             originals.append((letter, record))
+            offsets.append(offset)
         await pause_if_due()
-    return originals, [record.SerializeToString() for _, record in originals], b""
+    notes = b""
+    if letters.moves_backlog:
+        row = catalog.subscription_by_id(letters.kept_by)
+        notes = move_notes(topic, local.partition, row.name if row else "", offsets)
+    return originals, [record.SerializeToString() for _, record in originals], notes
+
+
+def _letter_within(topic: Topic, partition: int) -> Letter:
+    """Returns the origin of a record that is still in the topic to which it was sent."""
+    return Letter("", topic.name, partition, "", at_ms=topic.created_at_ms)
 
 
 def _next_candidate(
@@ -658,6 +795,7 @@ def _is_wanted(wanted: admin.RedriveRequest, letter: Letter, record: records_pb2
         wanted.source_topic in ("", letter.topic)
         and wanted.source_subscription in ("", letter.subscription)
         and wanted.reason_contains in letter.reason
+        and (not wanted.dedup_ids or record.dedup_id in wanted.dedup_ids)
         and not (wanted.selection.HasField("reason") and wanted.selection.reason != letter.reason)
         and (not wanted.HasField("key") or (record.HasField("key") and record.key == wanted.key))
     )

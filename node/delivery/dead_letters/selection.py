@@ -49,7 +49,19 @@ def takes_any_record(request: pb.RedriveRequest, catalog: TopicCatalog, topic: i
 
 def names_records(request: pb.RedriveRequest) -> bool:
     """Returns whether the request is for particular records, so that finding none is a failure."""
-    return bool(request.selection.records) or request.HasField("key")
+    return bool(request.selection.records or request.dedup_ids) or request.HasField("key")
+
+
+def needs_record_moves(request: pb.RedriveRequest) -> bool:
+    """Returns whether a node from before features.RECORD_MOVES would misread the request."""
+    return bool(
+        request.moves_backlog or request.filter or request.dedup_ids or request.HasField("value")
+    )
+
+
+def only_queue_of(request: pb.RedriveRequest) -> str:
+    """Returns the subscription if the request takes records from it alone, or an empty name."""
+    return request.subscription if request.moves_backlog else request.kept_by
 
 
 def selected_offsets(request: pb.RedriveRequest, partition: int) -> list[int] | None:

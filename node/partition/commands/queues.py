@@ -113,6 +113,8 @@ class Redrive(Command):
     From machine version 30 on, `kept_by` is the id of a subscription in which the letters wait.
     They then leave only that queue, and their records stay for the other subscriptions. With
     `are_unsettled`, they are part of its backlog, and not records that it has given up.
+    `moves_backlog` then leaves out the leased ones, and the copies keep their delay and expiry.
+    `replacement` is a Record with the fields in which the only record's copy differs from it.
     """
 
     operation: int
@@ -123,6 +125,8 @@ class Redrive(Command):
     partition: int = 0
     kept_by: str = ""
     are_unsettled: bool = False
+    moves_backlog: bool = False
+    replacement: bytes = b""
 
 
 @dataclass(slots=True)

@@ -29,8 +29,9 @@ _DEPARTED = b"redrives/departed/"
 # The core segment is a head, followed by a transfer if there is one. `_encode` lists their fields.
 _HEAD = struct.Struct("<QQQQQQQ")
 _TRANSFER = struct.Struct("<QQIIHH")
-# From machine version 30 on, a transfer with `kept_by` adds the size of that, and `are_unsettled`.
-_KEEPER = struct.Struct("<H?")
+# From machine version 30 on, a transfer with `kept_by` or a replacement adds the size of `kept_by`,
+# `are_unsettled`, `moves_backlog` and the size of the replacement.
+_OPTIONS = struct.Struct("<H??I")
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,9 +45,11 @@ class DepartingLetters:
     subscription_id: str
     topic_id: str
     partition: int
-    # These two are as in Redrive.
+    # These are as in Redrive.
     kept_by: str = ""
     are_unsettled: bool = False
+    moves_backlog: bool = False
+    replacement: bytes = b""
 
 
 class Redrives:
@@ -94,6 +97,8 @@ class Redrives:
                     command.partition,
                     command.kept_by,
                     command.are_unsettled,
+                    command.moves_backlog,
+                    command.replacement,
                 )
                 self._next_number += bits.bit_count()
             elif not command.kept_by:  # Letters without a destination are deleted.
@@ -137,6 +142,12 @@ class Redrives:
             elif not letters.kept_by:
                 self.departed.add(letters.base_offset, letters.bits)
         return Redriven(self._end_offset, self._moved_count)
+
+    def holds(self, subscription_id: str) -> bool:
+        """Returns whether a move is taking records from this queue's backlog. The queue then leases
+        and drops nothing, because a record could otherwise leave it twice."""
+        letters = self.departing
+        return letters is not None and letters.moves_backlog and letters.kept_by == subscription_id
 
     @property
     def is_used(self) -> bool:
@@ -235,8 +246,12 @@ class Redrives:
             len(subscription_id),
         )
         parts = [head, transfer, bits, topic_id, subscription_id]
-        if kept_by := letters.kept_by.encode():
-            parts += (_KEEPER.pack(len(kept_by), letters.are_unsettled), kept_by)
+        if letters.kept_by or letters.replacement:
+            kept_by = letters.kept_by.encode()
+            options = _OPTIONS.pack(
+                len(kept_by), letters.are_unsettled, letters.moves_backlog, len(letters.replacement)
+            )
+            parts += (options, kept_by, letters.replacement)
         return b"".join(parts)
 
     def _decode(self, data: bytes) -> None:
@@ -257,8 +272,17 @@ class Redrives:
             bits = int.from_bytes(reader.take(bits_size), "little")
             topic_id = reader.text(topic_size)
             subscription_id = reader.text(id_size)
-            keeper_size, are_unsettled = (0, 0) if reader.is_at_end else reader.numbers(_KEEPER)
-            keeper = reader.text(keeper_size), bool(are_unsettled)
+            options = (0, 0, 0, 0) if reader.is_at_end else reader.numbers(_OPTIONS)
+            keeper_size, are_unsettled, moves_backlog, replacement_size = options
             self.departing = DepartingLetters(
-                number, base_offset, bits, subscription_id, topic_id, partition, *keeper
+                number,
+                base_offset,
+                bits,
+                subscription_id,
+                topic_id,
+                partition,
+                kept_by=reader.text(keeper_size),
+                are_unsettled=bool(are_unsettled),
+                moves_backlog=bool(moves_backlog),
+                replacement=bytes(reader.take(replacement_size)),
             )

@@ -110,6 +110,7 @@ def operation_message(row: Operation) -> pb.Operation:
         wanted = pb.RedriveRequest.FromString(row.arguments)
         operation.dry_run = wanted.dry_run
         operation.discard = wanted.discard
+        operation.moves_backlog = wanted.moves_backlog
         operation.subscription = wanted.subscription
         operation.destination_topic = wanted.destination_topic
         operation.records_per_s_max = wanted.records_per_s_max

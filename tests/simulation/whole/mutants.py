@@ -25,6 +25,9 @@ class Mutant:
 
 
 MUTANTS = {
+    "queue_leases_what_is_moving": Mutant(
+        "moved message repeated", {"node.partition.queues.redrives:Redrives.holds": "return False"}
+    ),
     "purge_passes_its_preview": Mutant(
         "removed more than announced", {"node.base.consent:counted_ends": "return None"}
     ),

@@ -31,7 +31,7 @@ _CIRCUMSTANCES = {
     Cause.CANCELLATION: "by a cancellation",
     Cause.DAMAGE: "because of damage to a disk",
     Cause.COMPACTION: "by compaction",
-    Cause.REDRIVE: "by a redrive",
+    Cause.REDRIVE: "by a move or a redrive",
 }
 
 

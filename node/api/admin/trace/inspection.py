@@ -162,6 +162,11 @@ class Inspection:
         notes: own.RedriveNotes,
         index_in_batch: int,
     ) -> None:
+        if notes.is_body_replaced:
+            response.notes.append("An operator has replaced its body.")
+        if notes.moved_offsets:
+            self._add_move(response, notes.moved_from, notes.moved_offsets[index_in_batch])
+            return
         origin = response.origin
         topic = self._catalog.topic(self.local.topic)
         origin.kind = pb.ORIGIN_KIND_REDRIVE
@@ -177,6 +182,18 @@ class Inspection:
                 origin.offset = notes.source_offsets[index_in_batch]
                 return
         response.notes.append(_NO_ORIGINAL)
+
+    def _add_move(
+        self, response: own.InspectResponse, source: own.LetterDetails, offset: int
+    ) -> None:
+        origin = response.origin
+        origin.kind = pb.ORIGIN_KIND_MOVE
+        origin.topic = source.topic
+        origin.partition = source.partition
+        origin.subscription = source.subscription
+        topic = self._catalog.topic_by_name(source.topic)
+        if topic is not None and provenance.is_from(source, topic):
+            origin.offset = offset
 
     def _add_letter(
         self, response: own.InspectResponse, details: own.LetterDetails, offset: int

@@ -228,7 +228,7 @@ def _match_copy(
     wanted_id = "" if machine.mirror.role == Role.COPY else request.subscription_id
     if wanted_id not in ("", addressee_id):
         return False
-    if not notes.source_offsets:
+    if not (notes.source_offsets or notes.moved_offsets):
         response.has_gaps = True
     # The request has the offset of the original record, or with `by_dead_letter` of its letter.
     offsets = notes.source_offsets

@@ -2,9 +2,10 @@
 
 import { openForm } from "../components/form.js";
 import { admin } from "../lib/api.js";
+import { asText, fromText, toBase64 } from "../lib/bytes.js";
 import { plural, subscriptionLabel, subscriptionName } from "../lib/format.js";
 import { readable } from "../lib/names.js";
-import { failureOf } from "../lib/records.js";
+import { failureOf, positionText } from "../lib/records.js";
 import { navigate, setParams, traceHref } from "../lib/router.js";
 import { html } from "../lib/ui.js";
 import { confirmRemoval } from "./impact.js";
@@ -16,7 +17,7 @@ const WAIT_MS = 4000;
 
 /** Starts a redrive and waits briefly, because most are small and end at once.
  * @param {import("../lib/api.js").Sparse<Api.RedriveRequest>} body */
-async function run(body) {
+export async function runRedrive(body) {
   let { operation } = await admin("Redrive", body);
   const end = performance.now() + WAIT_MS;
   while (operation.state === "OPERATION_STATE_RUNNING" && performance.now() < end) {
@@ -36,6 +37,9 @@ async function run(body) {
       readable(operation.error?.message || operation.progress) || "The operation was cancelled.",
     );
   }
+  if (body.value) return "Replaced the body.";
+  if (body.moves_backlog)
+    return `Moved ${plural(operation.steps_done, "record")}. ${operation.progress}`;
   return `${body.discard ? "Discarded" : "Redrove"} ${plural(operation.steps_done, "dead letter")}. ${operation.progress}`;
 }
 
@@ -61,7 +65,7 @@ export function redriveGroup(dead_letter_topic, group, discard) {
   const redrive = { source_topic, source_subscription, discard, selection };
   if (discard) {
     const confirmName = subscriptionName(source_topic, source_subscription);
-    const remove = (/** @type {string} */ consent) => run({ ...redrive, consent });
+    const remove = (/** @type {string} */ consent) => runRedrive({ ...redrive, consent });
     confirmRemoval({ redrive }, { ...words, explanation, confirmName }, remove);
     return;
   }
@@ -76,7 +80,7 @@ export function redriveGroup(dead_letter_topic, group, discard) {
         placeholder: "No limit",
       },
     ],
-    run: (values) => run({ ...values, ...redrive }),
+    run: (values) => runRedrive({ ...values, ...redrive }),
   });
 }
 
@@ -95,7 +99,11 @@ export function redriveRecords(dead_letter_topic, group, letters, discard) {
   openForm({
     ...wording(discard, plural(letters.length, "dead letter"), { ...origin, reason: "" }),
     async run() {
-      const message = await run({ ...origin, discard, selection: { dead_letter_topic, records } });
+      const message = await runRedrive({
+        ...origin,
+        discard,
+        selection: { dead_letter_topic, records },
+      });
       if (letters.length === 1 && !discard && failure.topic)
         navigate(traceHref(failure.topic, failure));
       else setParams({ record: "" });
@@ -114,6 +122,38 @@ export function redriveKept(dead_letter_topic, kept_by, letter, discard = false)
   const selected = records ? { selection: { dead_letter_topic, records } } : { dead_letter_topic };
   openForm({
     ...wording(discard, letter ? "1 dead letter" : "all dead letters", origin),
-    run: () => run({ ...selected, kept_by, discard }),
+    run: () => runRedrive({ ...selected, kept_by, discard }),
   });
+}
+
+/** Returns whether a text field would keep the bytes of the record's body. It changes line ends.
+ * @param {import("../lib/records.js").ShownRecord | undefined} record
+ * @returns {record is import("../lib/records.js").ShownRecord} */
+export function isEditable(record) {
+  if (!record?.value || record.readable) return false;
+  return asText(record.value)?.includes("\r") === false;
+}
+
+/** Asks for a record's new body, and sends it with a request that selects this record.
+ * @param {import("../lib/records.js").ShownRecord} record
+ * @param {string} submit
+ * @param {import("../lib/api.js").Sparse<Api.RedriveRequest>} request */
+export function editBody(record, submit, request) {
+  openForm({
+    title: `Edit the body of ${positionText(record)}`,
+    explanation:
+      "A copy with this body joins the end of the queue, in place of the record. Its key and headers stay the same. Other subscriptions do not receive it.",
+    submit,
+    fields: [{ name: "body", label: "Body", type: "lines", required: true }],
+    initial: { body: record.value ? asText(record.value) : "" },
+    run: ({ body }) => runRedrive({ ...request, value: toBase64(fromText(body)) }),
+  });
+}
+
+/** @param {string} dead_letter_topic
+ * @param {import("../lib/records.js").ShownRecord} letter
+ * @param {{kept_by: string} | Omit<Group, "reason">} source */
+export function redriveEdited(dead_letter_topic, letter, source) {
+  const records = [{ partition: letter.partition, offset: letter.offset }];
+  editBody(letter, "Redrive", { ...source, selection: { dead_letter_topic, records } });
 }

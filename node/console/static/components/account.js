@@ -24,7 +24,7 @@ const CAUSES = {
   REMOVAL_CAUSE_CANCELLATION: ["Cancellation", "A client cancelled or deleted them."],
   REMOVAL_CAUSE_DAMAGE: ["Damage", "They could not be read from a damaged disk."],
   REMOVAL_CAUSE_COMPACTION: ["Compaction", "Newer records of their keys replaced them."],
-  REMOVAL_CAUSE_REDRIVE: ["Redrive", "They were dead letters, and went back to their queue."],
+  REMOVAL_CAUSE_REDRIVE: ["Redrive or move", "An operator has sent them to a queue."],
 };
 
 /** @param {Api.RemovalCause} cause */

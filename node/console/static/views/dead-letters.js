@@ -1,6 +1,6 @@
 // Groups the dead letters of a topic by reason and origin, and lists those of one group.
 
-import { redriveGroup, redriveRecords } from "../actions/redrive.js";
+import { isEditable, redriveEdited, redriveGroup, redriveRecords } from "../actions/redrive.js";
 import { button, card, link, Page, when } from "../components/page.js";
 import { previewCell } from "../components/record.js";
 import { RecordDrawer, recordLink } from "../components/record-drawer.js";
@@ -237,6 +237,15 @@ function Letters({ topic, group, partitions, listed }) {
       allowed: mayRedrive(topic, group, false),
     }),
   ];
+  const { source_topic, source_subscription } = group;
+  /** @param {ShownRecord} letter */
+  const drawerActions = (letter) => [
+    isEditable(letter) &&
+      button("Edit", () => redriveEdited(topic, letter, { source_topic, source_subscription }), {
+        allowed: mayRedrive(topic, group, false),
+      }),
+    ...actions([letter]),
+  ];
   return [
     card("", [
       html`<${StartForm} partitions=${partitions} search="Search dead letters" keep=${["source", "subscription", "reason"]}>
@@ -270,6 +279,6 @@ function Letters({ topic, group, partitions, listed }) {
       ),
       scanFooter(query, `${count(rows.length)} of them are listed.`),
     ]),
-    html`<${RecordDrawer} topic=${topic} known=${rows} actions=${(/** @type {ShownRecord} */ record) => actions([record])} />`,
+    html`<${RecordDrawer} topic=${topic} known=${rows} actions=${drawerActions} />`,
   ];
 }

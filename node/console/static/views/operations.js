@@ -22,7 +22,8 @@ const CANCELLABLE = [
 ];
 
 /** @param {Api.Operation} operation */
-function nameOf({ kind, discard, dry_run }) {
+function nameOf({ kind, discard, dry_run, moves_backlog }) {
+  if (moves_backlog) return dry_run ? "Count records" : "Move records";
   return dry_run ? "Count dead letters" : discard ? "Discard dead letters" : enumLabel(kind);
 }
 

@@ -1,6 +1,7 @@
 // Lists the records that a queue has not settled.
 
-import { redriveKept } from "../actions/redrive.js";
+import { moveRecords, replaceBody } from "../actions/move.js";
+import { isEditable, redriveEdited, redriveKept } from "../actions/redrive.js";
 import { openForm } from "../components/form.js";
 import { badge, button, card, knownTab, segmented, when } from "../components/page.js";
 import { previewCell } from "../components/record.js";
@@ -95,8 +96,19 @@ export function SubscriptionRecords({ subscription: { topic, name, subscription_
       },
     });
   const mayChange = can("ADMIN", topic, name);
-  /** @param {Api.BrowsedRecord} record */
+  /** @typedef {Awaited<ReturnType<typeof browse>>["rows"][number]} Row */
+  /** @param {Row} record
+   * @param {(shown: import("../lib/records.js").ShownRecord) => void} edit */
+  const editButton = ({ shown }, edit) =>
+    isEditable(shown) && button("Edit", () => edit(shown), { kind: "small", allowed: mayChange });
+  /** @param {Row} record */
+  const waitingActions = (record) => [
+    editButton(record, (shown) => replaceBody(target, shown)),
+    button("Move", () => moveRecords(target, record), { kind: "small", allowed: mayChange }),
+  ];
+  /** @param {Row} record */
   const letterActions = (record) => [
+    editButton(record, (shown) => redriveEdited(topic, shown, { kept_by: name })),
     button("Redrive", () => redriveKept(topic, name, record), {
       kind: "small",
       allowed: mayChange,
@@ -116,6 +128,7 @@ export function SubscriptionRecords({ subscription: { topic, name, subscription_
       html`<${StartForm} partitions=${metadata.data?.topics[0].partition_count ?? 1} keep=${["state"]}>
         ${segmented("State", FILTERS, state, (next) => setParams({ state: next, after: "", page: "" }))}
         ${can("CONSUME", topic) && html`<a class="button small" href=${topicHref(topic, "records")}>Find in the topic</a>`}
+        ${button("Move records", () => moveRecords(target), { kind: "small", allowed: mayChange })}
         ${button("Refresh", refresh, { kind: "small end" })}
       <//>`,
       loaded(query, (page) => [
@@ -153,6 +166,8 @@ export function SubscriptionRecords({ subscription: { topic, name, subscription_
               kind: "actions",
               cell: (it) => [
                 html`<a class="button small" href=${traceHref(topic, it)}>Trace</a>`,
+                ["RECORD_STATE_WAITING", "RECORD_STATE_DELAYED"].includes(it.state) &&
+                  waitingActions(it),
                 it.state === "RECORD_STATE_DEAD_LETTERING"
                   ? letterActions(it)
                   : button("Cancel", () => cancel(it), {

@@ -132,6 +132,9 @@ function Search({ topic, by, value }) {
   });
 }
 
+/** @type {Record<string, string>} */
+const ORIGINS = { ORIGIN_KIND_REDRIVE: "Redriven copy of", ORIGIN_KIND_MOVE: "Moved copy of" };
+
 /** Leaves out redriven copies whose original is listed, since its timeline includes them.
  * @param {Api.RecordTrace[]} traces */
 function withoutCopies(traces) {
@@ -197,7 +200,7 @@ function traceOf(trace) {
     "SNS topic": snsTopic && code(wholeText(fromBase64(snsTopic))),
     "Value size": trace.value_bytes === undefined ? "" : size(trace.value_bytes),
     traceparent: traceparent && code(traceparent.text),
-    [origin?.kind === "ORIGIN_KIND_REDRIVE" ? "Redriven copy of" : "Dead letter of"]: source
+    [ORIGINS[origin?.kind ?? ""] ?? "Dead letter of"]: source
       ? link(traceHref(origin.topic, source), `${shortName(origin.topic)} ${positionText(source)}`)
       : "",
   });

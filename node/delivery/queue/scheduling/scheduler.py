@@ -105,6 +105,11 @@ class UpdatePlan:
     def removes_records(self) -> bool:
         return bool(self.dropped or self.evicted)
 
+    def stop_at(self, damage: StorageError) -> None:
+        self.damage = damage
+        self.is_partial = False
+        self.has_more_work = False
+
 
 class _PriorityWait:
     """Bounds how long leasing waits for urgent records to be found. 0 means that it does not."""
@@ -247,11 +252,13 @@ class LeaseScheduler:
             is_synced = backlog.sync_from_state(
                 now_ms, settled, can_promote=self._can_promote(), returning=returning
             )
+            if self._store.machine.redrives.departing and self._is_held_by_move():
+                self.supply = Supply()
+                return plan  # The end of the transfer causes the next update.
             if backlog.suspects and targeting.is_selecting:
                 self.isolation.waive()  # The isolated consumers might not select them.
                 plan.is_partial = True
-                is_synced = False
-            if is_synced and not is_reclaiming and self._review_ttl(now_ms):
+            elif is_synced and not is_reclaiming and self._review_ttl(now_ms):
                 plan.is_partial = True
             elif is_synced and not is_reclaiming:
                 leases = self._prepare_leasing(consumers, settings, index)
@@ -269,9 +276,7 @@ class LeaseScheduler:
             if miss.is_store_down and leases is not None:
                 self._enforce_without_store(settings, leases, now_ms)
         except (CorruptRow, CorruptEntry) as error:
-            plan.damage = error
-            plan.is_partial = False
-            plan.has_more_work = False
+            plan.stop_at(error)
         if leases is not None:
             self._add_leases(leases, settings)
         if targeting.is_in_use:
@@ -280,6 +285,9 @@ class LeaseScheduler:
         self.is_classifying_all &= plan.is_partial
         self.supply = self._supply(settings)
         return plan
+
+    def _is_held_by_move(self) -> bool:
+        return self._store.machine.redrives.holds(self._queue.subscription_id)
 
     def _begin_update(
         self, consumers: ConsumerSelector, late_acks: Mapping[int, int], index: int

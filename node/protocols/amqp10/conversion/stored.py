@@ -113,6 +113,13 @@ def encoded_body(form: bytes, value: bytes) -> bytes:
     raise DecodeError("the value does not have the stated form")
 
 
+def form_for_size(form: bytes, size: int) -> bytes:
+    """Returns the form, with a size of four bytes if content of this size needs that."""
+    if form in _CONTENT_FORMS and size >= 256:
+        return bytes((form[0], form[1] | _WIDE))
+    return form
+
+
 def is_text(content: bytes) -> bool:
     return content.isascii() or completed(is_utf8(content))
 

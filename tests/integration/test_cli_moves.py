@@ -1,0 +1,49 @@
+"""`quorumq record move`, `record replace`, and the bodies of `quorumq dlq` against a real node."""
+
+import pytest
+
+from node.cli.framework import failures
+from quorumq import connect
+from tests.integration.command import quorumq
+from tests.integration.watching import until_none
+from tests.simulation.consume.move_harness import backlog
+
+pytestmark = pytest.mark.longer
+
+
+async def test_a_waiting_record_is_corrected_and_others_are_moved(single_node, topic):
+    async with connect(single_node.servers) as client:
+        slow = f"{topic}.slow"
+        for name in topic, slow:
+            await client.routing.declare_queue(name)
+        for number in range(4):
+            await client.send(topic, b'{"id":%d}' % number)
+        replace = ("record", "replace", topic, "queue", "0:1", "--value-file", "-")
+        for body, code in (b"", failures.USAGE), (b"new", failures.OK), (b"x", failures.NOT_FOUND):
+            assert (await quorumq(single_node, *replace, given=body)).code == code
+        move = ("-o", "json", "record", "move", topic, "queue", "--to", slow, "queue")
+        assert (await quorumq(single_node, *move)).code == failures.USAGE
+        for chosen in ("--filter", "body.id == 3"), ("0:2",), ("--count", "1"), ("--all",):
+            assert (await quorumq(single_node, *move, *chosen)).json["steps_done"] == 1
+        assert await backlog(client, slow) == [b'{"id":3}', b'{"id":2}', b'{"id":0}', b"new"]
+
+
+async def test_a_dead_letter_is_shown_as_text_and_corrected(single_node, topic):
+    async with connect(single_node.servers) as client:
+        await client.routing.declare_queue(topic)
+        await client.send(topic, b"[red]wrong\x1b[2J")
+        (pulled,) = await client.pull(topic, "queue", wait_ms=20_000)
+        await client.settle([pulled.receipt], "dead_letter")
+
+        async def is_in_transit():
+            return not (await client.routing.get_queue(topic)).account.kept_dead_letters
+
+        await until_none(is_in_transit)
+        assert "wrong" not in (await quorumq(single_node, "dlq", "list", topic)).out
+        listed = await quorumq(single_node, "dlq", "list", topic, "--bodies")
+        assert r"[red]wrong\u001b[2J" in listed.out
+        redrive = ("dlq", "redrive", topic, "--value-file", "-")
+        assert (await quorumq(single_node, *redrive, given=b"new")).code == failures.USAGE
+        corrected = await quorumq(single_node, *redrive, "--record", "0:0", given=b"new")
+        assert corrected.code == failures.OK
+        assert await backlog(client, topic) == [b"new"]
