@@ -3,6 +3,9 @@ module can handle them without importing Raft."""
 
 from __future__ import annotations
 
+from cluster.raft.errors import RaftRefused as RaftRefused
+from cluster.raft.errors import Throttled as Throttled
+
 
 class ProposalLost(Exception):
     """Another entry was committed in this proposal's place, so it is certainly not stored."""

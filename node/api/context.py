@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 from node.api.admin.connections.activity import ClientActivity
-from node.api.auth.authorizer import Authorizer
 from node.api.auth.credentials import Credentials, Origin
 from node.api.auth.permissions import (
     ALL_SUBSCRIPTIONS,
@@ -20,6 +20,9 @@ from node.api.auth.permissions import (
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.store.metadata.topics.model import is_short_name, namespace_of
 from node.store.metadata.topics.names import escape
+
+if TYPE_CHECKING:  # The command line builds contexts too, and needs no authorizer.
+    from node.api.auth.authorizer import Authorizer
 
 DEFAULT_NAMESPACE = "default"
 

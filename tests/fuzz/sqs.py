@@ -10,7 +10,7 @@ from xml.etree import ElementTree
 from google.protobuf.message import DecodeError
 
 from node.base.work.steps import completed
-from node.protocols.sqs import queue_attributes, tags
+from node.protocols.sqs import queue_attributes, tag_rules
 from node.protocols.sqs.errors import SqsError
 from node.protocols.sqs.exchange import SqsRequest, error_response, result_response
 from node.protocols.sqs.message_attributes import parse_attributes
@@ -57,7 +57,7 @@ def _check(request: SqsRequest) -> bool:
             attributes = queue_attributes.normalized(parameters.get("Attributes", {}), is_fifo=True)
             assert queue_attributes.normalized(attributes, is_fifo=True) == attributes
             _check_xml({"Attributes": attributes})
-            _check_xml({"Tags": tags.merged({}, parameters.get("tags", {}), "queue")})
+            _check_xml({"Tags": tag_rules.merged({}, parameters.get("tags", {}), "queue")})
     except SqsError as error:
         response = error_response(request, error)
     else:

@@ -27,9 +27,9 @@ PUBLIC = _each("node", "__main__ console local_cluster local_node workers")
 _TLS = _each("cluster", "peer_tls tls_stream")
 # The part of cluster/ that node/ may use. It excludes Raft and the host.
 _CLUSTER_API = (
-    *_each("cluster", "api buffers features interfaces load loop_pass pages pump tasks"),
+    *_each("cluster", "api buffers errors features interfaces load loop_pass pages pump tasks"),
     *_each("cluster", "withdrawal worker_address worker_names"),
-    *_each("cluster.controller", "catalog commands model plan"),
+    *_each("cluster.controller", "catalog codec commands model plan"),
 )
 _CONTROLLER_MACHINE = _each(
     "cluster.controller",

@@ -17,7 +17,7 @@ from node.base.filters.destination_patterns import DURABLE_PREFIX, VIRTUAL_PREFI
 from node.base.work.pace import BACKGROUND_PAUSE_S, paced, pause_if_due
 from node.delivery.dead_letters.held import NO_LETTERS, HeldLetters
 from node.delivery.dead_letters.targets import TargetFinder, lacks_target
-from node.messaging.mqtt.mappings.service import SUBSCRIPTION as MAPPING_SUBSCRIPTION
+from node.messaging.mqtt.mappings.names import SUBSCRIPTION as MAPPING_SUBSCRIPTION
 from node.messaging.routing.hashing import choice_for_key
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.events.names import QUEUE_SUBSCRIPTION

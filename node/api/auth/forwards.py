@@ -31,7 +31,6 @@ from node.store.metadata.denied_sources import inheriting_numbers
 from node.store.metadata.listing import key_prefixes
 from node.store.metadata.objects.model import MQTT_INBOUND_KIND, QUEUE_KIND, StoredObject
 from node.store.metadata.objects.mqtt_mappings import MappingDirectory
-from node.store.metadata.partition_router import full_name
 from node.store.metadata.policies.matching import policies_of
 from node.store.metadata.policies.precedence import DEAD_LETTER_FIELDS
 from node.store.metadata.policies.queues import exclusive_config, settings_with_policies
@@ -39,7 +38,7 @@ from node.store.metadata.policies.topics import alternates_of
 from node.store.metadata.routing.model import PREDECLARED, StoredBinding, StoredExchange
 from node.store.metadata.security.model import StoredAcl
 from node.store.metadata.topics.model import Subscription, Topic
-from node.store.metadata.topics.names import DEAD_LETTER_QUEUE, NAME_BYTES_MAX, unescape
+from node.store.metadata.topics.names import DEAD_LETTER_QUEUE, NAME_BYTES_MAX, full_name, unescape
 from node.v1.transient_pb2 import TransientQueueDefinition
 
 _STEPS_PER_TURN = 250  # A count, so that an ordinary change always takes only one turn.

@@ -18,6 +18,9 @@ from node.store.metadata.topics.model import NUMBER_MAX, is_short_name, is_topic
 from node.store.metadata.topics.names import NAME_BYTES_MAX
 from quorumq.v1 import security_pb2 as pb
 
+PASSWORD_BYTES_MIN = 8
+PASSWORD_BYTES_MAX = 1_024
+
 ENTRIES_MAX = 100
 _SUBSCRIPTION_ACTIONS = (Action.CONSUME, Action.DESCRIBE, Action.ADMIN)
 _GROUP_ACTIONS = (*_SUBSCRIPTION_ACTIONS, Action.DELETE, *model.CONFIG_ACTIONS)

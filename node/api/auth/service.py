@@ -11,7 +11,7 @@ from cluster.controller.commands import CatalogCommand, Done
 from node.api.auth import messages, scram
 from node.api.auth.access_keys import new_access_key
 from node.api.auth.imported_hashes import SaltedHash
-from node.api.auth.messages import verifier_change
+from node.api.auth.messages import PASSWORD_BYTES_MAX, PASSWORD_BYTES_MIN, verifier_change
 from node.api.auth.namespace_usage import NamespaceUsage
 from node.api.auth.tokens import digest_of, new_token
 from node.base.rpc.call import Call, Deadline
@@ -28,8 +28,6 @@ from node.store.metadata.security.model import (
 )
 from quorumq.v1 import security_pb2 as pb
 
-PASSWORD_BYTES_MIN = 8
-PASSWORD_BYTES_MAX = 1_024
 DESCRIPTION_BYTES_MAX = 200
 TOKEN_TTL_MS_MAX = 100 * 365 * 86_400_000
 

@@ -21,7 +21,7 @@ from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.fan_out import ask_each
 from node.base.rpc.paging import PAGE_SIZE_MAX
 from node.delivery.subscriptions.removal_counts import RemovalCount, impact_of
-from node.messaging.mqtt.mappings.service import SUBSCRIPTION as MAPPING_SUBSCRIPTION
+from node.messaging.mqtt.mappings.names import SUBSCRIPTION as MAPPING_SUBSCRIPTION
 from node.messaging.mqtt.mappings.service import MappingService
 from node.messaging.mqtt.retained.service import RetainedMessages
 from node.messaging.queues.handle import QueueHandle

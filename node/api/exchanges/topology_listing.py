@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import islice
+from typing import TYPE_CHECKING
 
 from google.protobuf.message import Message
 
@@ -14,12 +15,11 @@ from node.base.rpc import paging
 from node.base.rpc.errors import bad_request, check_within
 from node.base.work.pace import pause_if_due
 from node.messaging.routing.arguments import arguments_of
+from node.messaging.routing.default_exchange import default_exchange_refusal
 from node.messaging.routing.hashing import HASH_PROPERTIES
 from node.messaging.routing.router import resource_of
-from node.messaging.routing.service import RoutingCore
 from node.messaging.routing.sns import changes
 from node.messaging.routing.sns.model import TOPIC_ATTRIBUTES, with_stored_arguments
-from node.messaging.routing.topology import default_exchange_refusal
 from node.store.metadata.routing.model import (
     BINDINGS_PER_COMMAND_MAX,
     DEFAULT_EXCHANGE,
@@ -33,6 +33,9 @@ from node.store.metadata.routing.model import (
 from node.store.metadata.routing.tables import RoutingTables
 from node.store.metadata.topics.recorded_arguments import ARGUMENTS_BYTES_MAX, check_arguments
 from quorumq.v1 import routing_pb2 as pb
+
+if TYPE_CHECKING:  # The command line converts bindings too, and routes nothing.
+    from node.messaging.routing.service import RoutingCore
 
 # One call examines at most this many bindings, so a page may be short although more follow.
 _EXAMINED_MAX = 10_000

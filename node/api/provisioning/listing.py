@@ -21,8 +21,8 @@ from node.api.destinations.directory import DIRECT_SUFFIX
 from node.delivery.kafka_groups.configs import group_settings
 from node.delivery.kafka_groups.offsets import is_automatic
 from node.delivery.kafka_groups.share_queues import queue_config
+from node.messaging.mqtt.mappings.names import SUBSCRIPTION as MAPPING_SUBSCRIPTION
 from node.messaging.mqtt.mappings.service import OUTBOX_PREFIX
-from node.messaging.mqtt.mappings.service import SUBSCRIPTION as MAPPING_SUBSCRIPTION
 from node.messaging.queues.replicated.directory import NamedQueue, QueueDirectory
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.copies import is_inert

@@ -15,14 +15,13 @@ from google.protobuf.message import Message
 
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.field_masks import refuse_unknown_fields
-from node.store.metadata.partition_router import full_name
 from node.store.metadata.protection import NOT_FOR_TEMPORARY_QUEUES, Protection
 from node.store.metadata.protection_checks import refusal_by
 from node.store.metadata.routing.filter_index import SHARE_SUBSCRIPTION
 from node.store.metadata.topics import queue_settings, subscription_settings, topic_settings
 from node.store.metadata.topics.delivery_controls import with_kept_controls
 from node.store.metadata.topics.model import STREAM_PLACEHOLDER, is_short_name, namespace_of
-from node.store.metadata.topics.names import escape
+from node.store.metadata.topics.names import escape, full_name
 from node.store.metadata.topics.subscription_settings import bad_config
 from node.v1.provisioning_pb2 import Resource
 from quorumq.v1 import admin_pb2 as pb

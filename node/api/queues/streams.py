@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import re
-
-from node.base.records.ingest import NUMBER_MAX
+from node.api.queues.ages import parse_age_ms
 from node.messaging.queues.streams.cursor import StreamCursor as StreamCursor
 from node.messaging.queues.streams.options import FILTER_VALUE_HEADER as FILTER_VALUE_HEADER
 from node.messaging.queues.streams.options import FROM_NEXT as FROM_NEXT
@@ -13,7 +11,6 @@ from node.messaging.queues.streams.options import StreamOptions as StreamOptions
 from node.messaging.queues.streams.options import StreamStart as StreamStart
 from node.messaging.queues.streams.options import ValueFilter as ValueFilter
 from node.store.metadata.topics.queue_settings import NotForStreams as NotForStreams
-from node.store.metadata.topics.queue_settings import queue_type as queue_type
 
 # These are the arguments of a consumer. Each delivery has its own offset under the first name.
 STREAM_OFFSET = "x-stream-offset"
@@ -22,25 +19,6 @@ MATCH_UNFILTERED = "x-stream-match-unfiltered"
 FILTER_VALUES_MAX = 1_000
 
 _NAMED_STARTS = {"first": StartKind.FIRST, "last": StartKind.LAST, "next": StartKind.NEXT}
-_DAY_MS = 86_400_000
-_AGE_UNITS = {
-    **{"Y": 365 * _DAY_MS, "M": 30 * _DAY_MS, "D": _DAY_MS},
-    **{"h": 3_600_000, "m": 60_000, "s": 1_000},
-}
-_AGE = re.compile(r"0*([1-9][0-9]{0,19})([YMDhms])")
-
-
-def parse_age_ms(text: str) -> int | None:
-    """Reads an age such as `7D`. Returns None if it is invalid."""
-    if (age := _AGE.fullmatch(text)) is None:
-        return None
-    return min(int(age[1]) * _AGE_UNITS[age[2]], NUMBER_MAX // 1_000 * 1_000)
-
-
-def format_age(age_ms: int) -> str:
-    """Takes a whole number of seconds."""
-    unit = next(unit for unit in "Dhms" if age_ms % _AGE_UNITS[unit] == 0)
-    return f"{age_ms // _AGE_UNITS[unit]}{unit}"
 
 
 def parse_start(text: str) -> StreamStart | None:

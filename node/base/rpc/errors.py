@@ -16,7 +16,7 @@ from google.protobuf.any_pb2 import Any as AnyMessage
 from google.rpc import status_pb2  # type: ignore[import-untyped]
 from grpc import StatusCode
 
-from cluster.api import (
+from cluster.errors import (
     ControllerUnavailable,
     ProposalLost,
     ProposalOutcomeUnknown,

@@ -4,19 +4,27 @@ from __future__ import annotations
 
 import json
 import sys
-from typing import BinaryIO
+from typing import TYPE_CHECKING, BinaryIO
 
 import click
 
-from node.cli.definitions.display import label, omission_comments, print_changes, print_losses
+from node.cli.definitions.display import (
+    LATE_LOSS,
+    label,
+    omission_comments,
+    print_changes,
+    print_losses,
+)
 from node.cli.definitions.document import dump
-from node.cli.definitions.source import LATE_LOSS, DefinitionsSource, Outcome
 from node.cli.definitions.state import ClusterState
 from node.cli.framework import failures, option
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.namespaces import given_namespace
 from node.cli.framework.session import ask, change, confirm, current_output, run, yes_option
 from node.protocols.definitions.planner import Accepted
+
+if TYPE_CHECKING:
+    from node.cli.definitions.source import DefinitionsSource, Outcome
 
 _REPEAT = "a part may have been applied, and repeating the command completes it"
 _file_argument = click.argument("file", type=click.File("rb"))
@@ -59,7 +67,7 @@ def export(only: tuple[str, ...]) -> None:
 @option.flag("--prune", help="Also count what `apply --prune` would remove.")
 def diff(file: BinaryIO, prune: bool) -> int:
     """Show what `apply` would change. Exits with code 7 if there is anything."""
-    trial = _compare(DefinitionsSource.read(file, prunes=prune))
+    trial = _compare(_read(file, prunes=prune))
     print_changes(trial.planner, current_output())
     trial.raise_problems("the cluster differs from the file")
     return failures.DRIFT if trial.planner.changes else failures.OK
@@ -87,7 +95,7 @@ def apply(
     FILE is YAML or JSON, or an export of RabbitMQ; - is standard input. All of it is checked before
     the first change. The command asks before it may delete messages, and can be repeated.
     """
-    source = DefinitionsSource.read(file, prunes=prune)
+    source = _read(file, prunes=prune)
     is_final = False
     try:
         trial = _compare(source)
@@ -101,6 +109,13 @@ def apply(
         if during_rollout and failure.exit_code == failures.REFUSED and not is_final:
             failure.exit_code = failures.OTHER
         raise
+
+
+def _read(file: BinaryIO, *, prunes: bool) -> DefinitionsSource:
+    # This module is slow to import, and an export does not need it.
+    from node.cli.definitions.source import DefinitionsSource
+
+    return DefinitionsSource.read(file, prunes=prunes)
 
 
 def _refuse_further_losses(source: DefinitionsSource, shown: Outcome) -> None:

@@ -17,6 +17,7 @@ from typing import Any, cast
 
 from node.base.consent import parsed
 from node.cli.definitions.display import (
+    LATE_LOSS,
     changed_settings,
     label,
     omission_comments,
@@ -24,7 +25,7 @@ from node.cli.definitions.display import (
     summary,
 )
 from node.cli.definitions.document import dump
-from node.cli.definitions.source import LATE_LOSS, DefinitionsSource, Outcome
+from node.cli.definitions.source import DefinitionsSource, Outcome
 from node.cli.definitions.state import ClusterState
 from node.cli.framework.failures import CommandFailed
 from node.protocols.definitions.planner import Accepted

@@ -18,6 +18,8 @@ from node.cli.framework.output import Output, shown
 from node.protocols.definitions.planner import Change, Item, Planner
 from node.protocols.definitions.settings import flat
 
+LATE_LOSS = "finds no messages now, but deletes any that arrive meanwhile"
+
 _SIGNS = {"created": "+", "updated": "~", "removed": "-"}
 _PROGRESS_INTERVAL_S = 2.0
 _NEVER_EXPORTED = (

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from node.api.auth.service import PASSWORD_BYTES_MAX, PASSWORD_BYTES_MIN
+from node.api.auth.messages import PASSWORD_BYTES_MAX, PASSWORD_BYTES_MIN
 from node.api.exchanges import sns_bindings
 from node.cli.definitions import sections as s
 from node.cli.definitions.document import Fields, Value, parse

@@ -21,7 +21,7 @@ from node.cli.definitions.contents import contents, deletion_impact, deletion_of
 from node.cli.definitions.resource_forms import redeclared, with_stored_spelling, write_queue
 from node.cli.definitions.resource_settings import merged_resource
 from node.cli.definitions.state import ClusterState
-from node.messaging.mqtt.mappings.service import SUBSCRIPTION as MAPPING_SUBSCRIPTION
+from node.messaging.mqtt.mappings.names import SUBSCRIPTION as MAPPING_SUBSCRIPTION
 from node.protocols.definitions.ordering import planned_call
 from node.protocols.definitions.planner import (
     REFUSALS,

@@ -19,14 +19,12 @@ from node.api.context import RequestContext
 from node.api.destinations.calls import queue_spec as jms_spec
 from node.api.provisioning import rules
 from node.cli.definitions.document import Document, Fields, Value, written
-from node.messaging.queues.replicated.declarations import storage_config
 from node.messaging.queues.replicated.directory import SUBSCRIPTION
-from node.messaging.queues.spec import QueueSpec, spec_of
+from node.messaging.queues.spec import QueueSpec, spec_of, storage_config
 from node.protocols.amqp import arguments as amqp
-from node.protocols.kafka.admin.config_types import topic_config
-from node.protocols.kafka.admin.topic_configs import NATIVE_SETTINGS
+from node.protocols.kafka.admin.config_types import NATIVE_SETTINGS, topic_config
 from node.protocols.kafka.errors import KafkaRefused
-from node.protocols.sqs import queue_attributes, sqs_queue, tags
+from node.protocols.sqs import queue_attributes, sqs_queue, tag_rules
 from node.protocols.sqs.errors import SqsError
 from node.store.metadata.topics.model import STREAM_PLACEHOLDER, is_short_name, namespace_of
 from node.store.metadata.topics.names import escape
@@ -295,7 +293,9 @@ def _read_sqs(fields: Fields, name: str, kind: str) -> bytes:
         attributes = queue_attributes.merged(
             {}, queue_attributes.normalized(given, is_fifo=is_fifo)
         )
-        return sqs_queue.encoded(attributes, tags.merged({}, labels, name))[sqs_queue.STORED_AS]
+        return sqs_queue.encoded(attributes, tag_rules.merged({}, labels, name))[
+            sqs_queue.STORED_AS
+        ]
 
 
 def _sqs_spec(namespace: str, name: str, stored: bytes) -> QueueSpec:

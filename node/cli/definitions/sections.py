@@ -34,7 +34,7 @@ from node.cli.definitions import resource_forms as resources
 from node.cli.definitions.document import Document, Fields, Value, written
 from node.cli.definitions.resource_forms import named, named_topic, optional, read_namespace
 from node.cli.framework.configs import field_value
-from node.messaging.mqtt.mappings.service import check_mapping
+from node.messaging.mqtt.mappings.rules import check_mapping
 from node.messaging.routing.arguments import SNS_ROLE, stored_arguments
 from node.messaging.schedules.occurrences import stored_record
 from node.messaging.schedules.service import schedule_key

@@ -15,7 +15,7 @@ from typing import BinaryIO
 
 from node.api.virtual_host_rules import LIMITS
 from node.cli.definitions.applying import FileRun
-from node.cli.definitions.display import ProgressLines, label
+from node.cli.definitions.display import LATE_LOSS, ProgressLines, label
 from node.cli.definitions.file import Definitions
 from node.cli.definitions.kinds import RedeclaredQueues
 from node.cli.definitions.trial import refused_changes
@@ -38,7 +38,6 @@ from node.protocols.rabbitmq_import.plan import ImportPlan
 from node.protocols.rabbitmq_import.report import ImportReport
 from quorumq import Client, QuorumqError
 
-LATE_LOSS = "finds no messages now, but deletes any that arrive meanwhile"
 _RABBITMQ_KEYS = {"rabbit_version", "rabbitmq_version", "vhosts", "permissions", "parameters"}
 _RABBITMQ_FIELDS = {"vhost", "destination_type", "definition", "password_hash"}
 _HEAD_BYTES = 200

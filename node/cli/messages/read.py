@@ -23,8 +23,6 @@ from node.cli.framework.session import current_settings, failed, run
 from node.cli.messages.key_partitions import with_chosen_hash
 from node.cli.messages.merged_reader import MergedReader, read_by_time, warn_of_transactions
 from node.cli.messages.search import SCAN_RECORDS, TopicSearch, parse_filter, parse_offsets
-from node.protocols.activemq.openwire.errors import MalformedFrame
-from node.protocols.activemq.openwire.primitive_maps import read_body
 from quorumq import Client, ConsumedRecord, Reader, Record, Start, Time
 from quorumq.errors import Corrupt, RecordTooLarge
 from quorumq.v1.admin_pb2 import KEY_HASH_QUORUMQ, KEY_HASH_UNSPECIFIED, KeyHash
@@ -261,6 +259,10 @@ def readable_value(record: Record | ConsumedRecord) -> bytes | str | None:
     is_jms = any(h.name in _ID_HEADERS and str(h.value).startswith("ID:") for h in record.headers)
     if not (is_jms and value and len(value) <= _BODY_BYTES_MAX):
         return value
+    # These modules are slow to import, and most topics have no JMS messages.
+    from node.protocols.activemq.openwire.errors import MalformedFrame
+    from node.protocols.activemq.openwire.primitive_maps import read_body
+
     body = value
     with suppress(zlib.error):
         inflater = zlib.decompressobj()

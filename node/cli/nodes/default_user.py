@@ -8,8 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from node.api.auth.imported_hashes import SALT_BYTES, SaltedHash
-from node.api.auth.messages import check_user_name
-from node.api.auth.service import PASSWORD_BYTES_MAX, PASSWORD_BYTES_MIN
+from node.api.auth.messages import PASSWORD_BYTES_MAX, PASSWORD_BYTES_MIN, check_user_name
 from node.base.config.standalone import DEFAULT_PASSWORD, DEFAULT_USER
 from node.base.rpc.errors import RequestRefused
 from node.protocols.definitions.users import User, UserKind, list_users

@@ -14,7 +14,6 @@ from heapq import nlargest
 
 from node.api.admin import space_holders
 from node.api.admin.problems.storage import is_short_of_space
-from node.base.rpc.paging import PAGE_SIZE_MAX
 from node.base.rpc.readable_names import readable
 from node.cli.framework import failures
 from node.cli.framework.impacts import confirm_removal
@@ -22,6 +21,7 @@ from node.cli.framework.output import shown, shown_bytes
 from node.cli.framework.session import change
 from node.store.metadata.topics.model import INTERNAL_TOPICS, RETAINED_TOPIC, SESSION_QUEUE_PREFIX
 from quorumq import Client, QuorumqError, methods
+from quorumq.admin import PAGE_SIZE
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.queues_pb2 import LIST_ORDER_SIZE
 
@@ -85,7 +85,7 @@ async def warn_of_holders(client: Client, topic: str) -> None:
         async with asyncio.timeout(_INQUIRY_S):
             if await _check_space(client):
                 info = (await client.admin.describe_topic(topic)).topic
-                statistics = await client.admin.get_statistics(topic, max_items=PAGE_SIZE_MAX)
+                statistics = await client.admin.get_statistics(topic, max_items=PAGE_SIZE)
                 for figures in statistics.topics:
                     _warn(space_holders.holders(info, figures, statistics.subscriptions))
 
@@ -110,7 +110,7 @@ async def _check_space(client: Client) -> bool:
 
 
 async def _obstacles_of(client: Client, topic: str) -> list[str]:
-    statistics = await client.admin.get_statistics(topic, max_items=PAGE_SIZE_MAX)
+    statistics = await client.admin.get_statistics(topic, max_items=PAGE_SIZE)
     return [
         obstacle
         for figures in statistics.topics
@@ -133,7 +133,7 @@ def _pinned_warning(node: pb.NodeInfo) -> str:
 
 async def _topic_warnings(client: Client) -> list[str]:
     """Describes the largest topics. Raises QuorumqError."""
-    statistics = await client.admin.get_statistics(max_items=PAGE_SIZE_MAX)
+    statistics = await client.admin.get_statistics(max_items=PAGE_SIZE)
     totals = statistics.totals
     names = {one.name for one in _largest(statistics.topics)}
     if totals.topics > len(statistics.topics):
@@ -141,7 +141,7 @@ async def _topic_warnings(client: Client) -> list[str]:
         names.update(one.name for one in ranked)
     if not names:
         return []
-    details = await client.admin.get_statistics(*sorted(names), max_items=PAGE_SIZE_MAX)
+    details = await client.admin.get_statistics(*sorted(names), max_items=PAGE_SIZE)
     largest = _largest(details.topics)
     warnings = []
     for topic in largest:

@@ -7,11 +7,11 @@ from typing import Any
 
 import click
 
-from node.base.rpc.paging import PAGE_SIZE_MAX
 from node.cli.framework import failures
 from node.cli.framework.output import shown_bytes
 from node.cli.framework.session import current_output
 from quorumq import Client, QuorumqError
+from quorumq.admin import PAGE_SIZE
 from quorumq.errors import FeatureNotEnabled
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.queues_pb2 import ListOrder
@@ -32,7 +32,7 @@ sort_option = click.option(
     type=click.Choice(["name", "size", "backlog", "rate"]),
     default="name",
     callback=_order_of,
-    help=f"List by name (the default), or the {PAGE_SIZE_MAX:,} highest by a figure.",
+    help=f"List by name (the default), or the {PAGE_SIZE:,} highest by a figure.",
 )
 
 
@@ -48,8 +48,8 @@ class ListFigures:
         self._topics = dict.fromkeys(filter(None, topics))
         names = list(self._topics)[:_TOPICS_MAX]
         try:
-            for first in range(0, len(names), PAGE_SIZE_MAX):
-                await self._load_some(client, names[first : first + PAGE_SIZE_MAX])
+            for first in range(0, len(names), PAGE_SIZE):
+                await self._load_some(client, names[first : first + PAGE_SIZE])
             totals = (await client.admin.get_statistics(max_items=1)).totals
             self._leaderless_partitions = totals.leaderless_partitions
         except FeatureNotEnabled:
@@ -58,7 +58,7 @@ class ListFigures:
             failures.warn(f"the sizes are unknown: {error.message}")
 
     async def _load_some(self, client: Client, names: list[str]) -> None:
-        found = await client.admin.get_statistics(*names, max_items=PAGE_SIZE_MAX)
+        found = await client.admin.get_statistics(*names, max_items=PAGE_SIZE)
         if found.totals.subscriptions > len(found.subscriptions) and len(names) > 1:
             # The response was truncated, so ask for each half of the topics separately.
             await self._load_some(client, names[::2])

@@ -22,7 +22,7 @@ from node.cli.framework.listings import limit_option, limited
 from node.cli.framework.namespaces import listed_namespace_option, namespace_option
 from node.cli.framework.output import as_dict
 from node.cli.framework.session import change, current_output, options, run, yes_option
-from node.messaging.mqtt.mappings.service import SUBSCRIPTION as MAPPING_SUBSCRIPTION
+from node.messaging.mqtt.mappings.names import SUBSCRIPTION as MAPPING_SUBSCRIPTION
 from node.v1.provisioning_pb2 import Resource
 from quorumq import Client, methods
 from quorumq.mqtt import MQTT_DIRECTIONS

@@ -13,7 +13,6 @@ from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.copies import awaits_promotion
 from node.store.metadata.holding_queues import held_for
 from node.store.metadata.objects.model import QUEUE_KIND
-from node.store.metadata.partition_router import full_name
 from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.policies.topics import alternates_of
 from node.store.metadata.routing.model import (
@@ -29,7 +28,7 @@ from node.store.metadata.topics.model import (
     Topic,
     namespace_of,
 )
-from node.store.metadata.topics.names import DEAD_LETTER_QUEUE, escape
+from node.store.metadata.topics.names import DEAD_LETTER_QUEUE, escape, full_name
 from node.store.metadata.topics.subscription_settings import QueueSettings
 
 ACTIVEMQ_ROUTE = LetterRoute(DEFAULT_EXCHANGE, DEAD_LETTER_QUEUE)

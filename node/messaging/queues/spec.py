@@ -13,6 +13,10 @@ from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.messaging_pb2 import StartPosition
 from quorumq.v1.queues_pb2 import DeclareQueueRequest, QueueConfig
 
+# A message of 1 MiB fits with its attributes, even if an adapter stores them twice.
+RECORD_BYTES_MAX = (2 << 20) + (64 << 10)
+BATCH_BYTES_MAX = 4 << 20
+
 # Dead letters carry dedup ids. A sender repeats at most its last 1,000, so a small window suffices.
 _DEDUP_IDS_MAX = 20_000
 
@@ -96,3 +100,15 @@ def stream_spec(
         subscription=STREAM_PLACEHOLDER,
         policy=policy,
     )
+
+
+def storage_config(overrides: pb.TopicConfig) -> pb.TopicConfig:
+    """Returns the settings of a topic that is created for a queue."""
+    record_bytes = overrides.record_bytes_max or RECORD_BYTES_MAX
+    config = pb.TopicConfig(
+        retention_consumed=True,
+        record_bytes_max=record_bytes,
+        batch_bytes_max=max(BATCH_BYTES_MAX, record_bytes),
+    )
+    config.MergeFrom(overrides)
+    return config

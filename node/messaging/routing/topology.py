@@ -25,6 +25,7 @@ from node.messaging.queues.replicated.views import BrokerCall
 from node.messaging.queues.transient.directory import TransientDirectory
 from node.messaging.routing.arguments import check_match_mode
 from node.messaging.routing.barrier import TopologyBarrier
+from node.messaging.routing.default_exchange import default_exchange_refusal
 from node.messaging.routing.hashing import check_weight
 from node.messaging.routing.sns import changes
 from node.messaging.routing.sns.changes import Rebinding
@@ -318,10 +319,6 @@ def _bindings_to_drop(bindings: Iterable[int]) -> tuple[int, ...]:
 
 def no_exchange(namespace: str, name: str) -> RequestRefused:
     return RequestRefused("EXCHANGE_NOT_FOUND", f"no exchange '{name}' in namespace '{namespace}'")
-
-
-def default_exchange_refusal() -> RequestRefused:
-    return RequestRefused("PERMISSION_DENIED", "operation not permitted on the default exchange")
 
 
 def _refuse_reserved(name: str) -> None:

@@ -15,14 +15,14 @@ from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any
 
+from node.api.queues.ages import format_age, parse_age_ms
 from node.api.queues.arguments import (
     ARGUMENTS_BYTES_MAX,
     DELIVERY_LIMIT_MAX,
     SNS_TOPIC_ATTRIBUTES,
     SNS_TOPIC_BYTES_MAX,
 )
-from node.api.queues.streams import format_age, parse_age_ms
-from node.api.queues.streams import queue_type as queue_type
+from node.api.queues.arguments import queue_type as queue_type
 from node.protocols.amqp.json_tables import json_text
 from quorumq.routing import DEAD_LETTER_STRATEGIES, OVERFLOWS, QUEUE_CHOICES
 from quorumq.v1 import queues_pb2 as pb

@@ -7,8 +7,9 @@ from functools import partial
 
 from node.api.broker import BrokerApi
 from node.api.context import RequestContext
+from node.api.queues.arguments import queue_type
 from node.api.queues.named_queues import QueueHandle, QueueLocked, QueueOwner
-from node.api.queues.streams import NotForStreams, queue_type
+from node.api.queues.streams import NotForStreams
 from node.base.rpc.errors import RequestRefused
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.arguments import (

@@ -14,9 +14,8 @@ from collections.abc import Container, Mapping
 from typing import Any
 
 from node.api.policy_rules import RETRY_DELAY_MS_MAX, differences_from_rabbitmq, merged_values
-from node.api.queues.arguments import DELIVERY_LIMIT_MAX
-from node.api.queues.streams import format_age, parse_age_ms
-from node.api.topics.topology import REPLICATION_FACTOR_MAX
+from node.api.queues.ages import format_age, parse_age_ms
+from node.api.queues.arguments import DELIVERY_LIMIT_MAX, REPLICATION_FACTOR_MAX
 from node.protocols.amqp.arguments import TEN_YEARS_MS
 from node.protocols.amqp.vhosts import vhost_of
 from node.protocols.rabbitmq_import.definitions import Definition, InvalidDefinitions

@@ -10,7 +10,7 @@ import orjson
 
 from node.api.names import escape
 from node.base.rpc.errors import RequestRefused
-from node.protocols.sqs import queue_attributes, tags
+from node.protocols.sqs import queue_attributes, tag_rules
 from node.protocols.sqs.call import SqsCall, required
 from node.protocols.sqs.errors import SqsError, invalid, invalid_value, no_such_queue
 from node.protocols.sqs.queue_attributes import WRITABLE, RedrivePolicy
@@ -50,7 +50,7 @@ class QueueAdministration(QueueOperations):
         wanted = queue_attributes.normalized(given, is_fifo=is_fifo)
         if is_fifo:
             wanted["FifoQueue"] = fifo
-        given_tags = tags.merged({}, call.parameters.get("tags", {}), name)
+        given_tags = tag_rules.merged({}, call.parameters.get("tags", {}), name)
         # Many applications create their queues at every start, which needs no right to change them.
         queue = await self._resolver.find(name, call)
         is_new = False

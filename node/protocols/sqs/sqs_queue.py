@@ -13,7 +13,7 @@ from typing import Any
 
 import orjson
 
-from node.api.queues.calls import Queue, QueueChange, QueueSpec
+from node.api.queues.specs import Queue, QueueChange, QueueSpec
 from node.protocols.sqs import queue_attributes
 from node.protocols.sqs.errors import NOT_TEXT, SqsError
 from node.protocols.sqs.messages import TENANT_HEADER

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from node.api.queues.calls import QueueChange
 from node.protocols.sqs.call import SqsCall, required
-from node.protocols.sqs.errors import NOT_TEXT, invalid
+from node.protocols.sqs.errors import invalid
 from node.protocols.sqs.resolver import QueueOperations
 from node.protocols.sqs.shapes import Parameters
 from node.protocols.sqs.sqs_queue import SqsQueue, encoded
-
-TAGS_MAX = 50
-KEY_LENGTH_MAX = 128
-VALUE_LENGTH_MAX = 256
-_BAD_KEY = f"Tag keys must be between 1 and {KEY_LENGTH_MAX} characters in length."
+from node.protocols.sqs.tag_rules import (
+    _BAD_KEY,
+    KEY_LENGTH_MAX,
+    merged,
+)
 
 
 class QueueTags(QueueOperations):
@@ -45,18 +43,3 @@ class QueueTags(QueueOperations):
             return QueueChange(attributes=encoded(current.stored, tags))
 
         await self._resolver.update(queue, change, call)
-
-
-def merged(current: Mapping[str, str], added: Mapping[str, str], queue_name: str) -> dict[str, str]:
-    """Returns a queue's tags with more of them. Raises SqsError."""
-    tags = {**current, **added}
-    if len(tags) > TAGS_MAX:
-        raise invalid(f"Too many tags added for queue {queue_name}.")
-    for key, value in added.items():
-        if not 0 < len(key) <= KEY_LENGTH_MAX:
-            raise invalid(_BAD_KEY)
-        if len(value) > VALUE_LENGTH_MAX:
-            raise invalid(f"Tag values must be at most {VALUE_LENGTH_MAX} characters in length.")
-        if NOT_TEXT.search(key + value):
-            raise invalid("Tag keys and values must not contain control characters.")
-    return tags

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cluster.api import Codec
+from cluster.controller.codec import Codec
 from node.store.metadata import renaming
 from node.store.metadata.events import model as event_model
 from node.store.metadata.mirrors import commands as mirror_commands

@@ -45,7 +45,8 @@ from node.store.metadata.partition_operations import (
     propose,
 )
 from node.store.metadata.read_only import read_only_state
-from node.store.metadata.topics.model import PARTITIONS_PER_TOPIC_MAX, Topic, is_topic_name
+from node.store.metadata.topics.model import PARTITIONS_PER_TOPIC_MAX, Topic
+from node.store.metadata.topics.names import full_name as full_name
 from node.store.metadata.workers import worker_of
 from node.store.replica.local import LocalReplica, LocalReplicas
 from node.store.replica.repair import repair_replica
@@ -600,13 +601,3 @@ def _peer_method(path: str) -> PeerMethod[wire.OperationRequest, wire.OperationR
 def client_endpoint(advertised: str) -> str:
     """Returns the address to which clients are sent. Without one, they keep using their own."""
     return "" if names_any_host(advertised) else advertised
-
-
-def full_name(name: str) -> str:
-    """Returns the name in the form `namespace/name`. Raises RequestRefused BAD_NAME."""
-    full = name if "/" in name else f"default/{name}"
-    if not is_topic_name(full):
-        raise RequestRefused(
-            "BAD_NAME", f"{name!r} is not a topic name: [namespace/]name of A-Za-z0-9._-"
-        )
-    return full

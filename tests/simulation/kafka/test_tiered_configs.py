@@ -7,13 +7,8 @@ import pytest
 from kafka.protocol import admin as wire
 from kafka.protocol.consumer import ListOffsetsRequest
 
-from node.protocols.kafka.admin.config_types import ConfigSource
-from node.protocols.kafka.admin.topic_configs import (
-    COPY_DISABLE,
-    DELETE_ON_DISABLE,
-    ENABLE,
-    new_configs,
-)
+from node.protocols.kafka.admin.config_types import ENABLE, ConfigSource
+from node.protocols.kafka.admin.topic_configs import COPY_DISABLE, DELETE_ON_DISABLE, new_configs
 from node.protocols.kafka.errors import KafkaCode as Code
 from node.protocols.kafka.errors import KafkaRefused
 from node.protocols.sources.kafka.topics import _translated

@@ -23,17 +23,18 @@ from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, ignoring
 from node.delivery.subscriptions.service import AdminSubscriptions
 from node.log.topics import AdminTopics
+from node.messaging.mqtt.mappings.names import SUBSCRIPTION
+from node.messaging.mqtt.mappings.rules import check_mapping
 from node.messaging.routing.barrier import TopologyBarrier
-from node.messaging.routing.topology import default_exchange_refusal, no_exchange
+from node.messaging.routing.topology import no_exchange
 from node.store.metadata.objects import commands as o
 from node.store.metadata.objects.access import CatalogObjects
 from node.store.metadata.objects.model import MQTT_INBOUND_KIND, MQTT_OUTBOUND_KIND, StoredObject
 from node.store.metadata.objects.mqtt_mappings import (
     MappingDirectory,
     TargetMappings,
-    mapped_filter_fault,
 )
-from node.store.metadata.partition_router import PartitionRouter, full_name, require_topic
+from node.store.metadata.partition_router import PartitionRouter, require_topic
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics import subscription_settings
 from node.store.metadata.topics.model import RETAINED_TOPIC, SubscriptionKind, is_short_name
@@ -45,7 +46,6 @@ from quorumq.v1.messaging_pb2 import Earliest, Latest, StartPosition
 
 MAPPINGS_MAX = 1_000
 FILTERS_PER_TARGET_MAX = 50  # in each direction
-SUBSCRIPTION = "mqtt-mapping"
 
 OUTBOX_PREFIX = "_mqtt."
 _OUTBOX_CONFIG = admin_pb2.TopicConfig(retention_consumed=True, record_bytes_max=BYTES_LIMIT)
@@ -284,24 +284,6 @@ class MappingService:
                     topic=topic.name, name=SUBSCRIPTION, subscription_id=row.subscription_id
                 )
                 await self.subscriptions.delete_subscription(deletion, call)
-
-
-def check_mapping(mapping: pb.MqttMapping) -> None:
-    if fault := mapped_filter_fault(mapping.topic_filter):
-        raise bad_request("mapping.topic_filter", fault)
-    if mapping.HasField("exchange"):
-        if not mapping.exchange:
-            raise default_exchange_refusal()
-    elif not mapping.topic:
-        raise bad_request("mapping.topic", "or exchange is required")
-    else:
-        full_name(mapping.topic)
-    if mapping.kafka_key_hash and (mapping.exchange or mapping.direction == pb.MQTT_DIRECTION_OUT):
-        raise bad_request("mapping.kafka_key_hash", "applies only to messages that go into a topic")
-    if mapping.qos > 2:
-        raise bad_request("mapping.qos", "must be 0, 1 or 2")
-    if mapping.direction not in pb.MqttDirection.values():
-        raise bad_request("mapping.direction", f"{mapping.direction} is unknown")
 
 
 def _with_filter(

@@ -21,7 +21,11 @@ from node.delivery.subscriptions.service import AdminSubscriptions
 from node.log.topics import AdminTopics
 from node.messaging.queues.replicated.adoption import check_adoption
 from node.messaging.queues.replicated.directory import SUBSCRIPTION, NamedQueue, QueueDirectory
-from node.messaging.queues.spec import QueueChange, QueueSpec
+from node.messaging.queues.spec import (
+    QueueChange,
+    QueueSpec,
+    storage_config,
+)
 from node.store.metadata.holding_queues import HOLDING_ATTRIBUTE
 from node.store.metadata.objects import commands as o
 from node.store.metadata.objects.access import CatalogObjects, not_known
@@ -44,9 +48,6 @@ from quorumq.v1.messaging_pb2 import Earliest, StartPosition
 from quorumq.v1.queues_pb2 import QueueConfig
 
 ATTRIBUTE_BYTES_MAX = 60 << 10
-# A message of 1 MiB fits with its attributes, even if an adapter stores them twice.
-RECORD_BYTES_MAX = (2 << 20) + (64 << 10)
-BATCH_BYTES_MAX = 4 << 20
 
 _SPARE_SUBSCRIPTION = "messages"
 # Takes the place of the creation in a command whose topic already exists.
@@ -346,18 +347,6 @@ class QueueDeclarations:
             topic=alter_topic,
             subscription=self._subscriptions.alter_command(queue.subscription_id, alteration),
         )
-
-
-def storage_config(overrides: pb.TopicConfig) -> pb.TopicConfig:
-    """Returns the settings of a topic that is created for a queue."""
-    record_bytes = overrides.record_bytes_max or RECORD_BYTES_MAX
-    config = pb.TopicConfig(
-        retention_consumed=True,
-        record_bytes_max=record_bytes,
-        batch_bytes_max=max(BATCH_BYTES_MAX, record_bytes),
-    )
-    config.MergeFrom(overrides)
-    return config
 
 
 def _new_subscription(

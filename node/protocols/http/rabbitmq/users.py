@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from node.api.admin.security import ALL_TOPICS
-from node.api.auth.service import PASSWORD_BYTES_MAX, PASSWORD_BYTES_MIN
+from node.api.auth.messages import PASSWORD_BYTES_MAX, PASSWORD_BYTES_MIN
 from node.base.rpc.errors import RequestRefused, bad_request, ignoring
 from node.protocols.amqp.vhosts import vhost_of
 from node.protocols.definitions.acl_order import includes, replace_acls

@@ -22,6 +22,7 @@ from node.base.config import NodeConfig
 from node.base.rpc.errors import RequestRefused
 from node.protocols.kafka.admin.config_types import (
     DEFAULTS,
+    ENABLE,
     TOPIC_CONFIGS,
     ConfigSource,
     ConfigType,
@@ -38,7 +39,7 @@ from node.protocols.kafka.admin.group_configs import (
     edit_configs,
     ignored_configs,
 )
-from node.protocols.kafka.admin.topic_configs import ENABLE, TopicConfigs
+from node.protocols.kafka.admin.topic_configs import TopicConfigs
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused, invalid_request
 from node.protocols.kafka.routes import KafkaCall, KafkaModule, KafkaRoute
 from node.protocols.kafka.topic_lookup import (

@@ -15,6 +15,27 @@ from node.protocols.kafka.errors import KafkaCode, KafkaRefused
 INT_MAX = 2**31 - 1
 LONG_MAX = 2**63 - 1
 POLICY = "cleanup.policy"
+MESSAGE_BYTES = "max.message.bytes"
+# The field of `pb.TopicConfig` for each config that is a plain number.
+NUMBER_FIELDS = {
+    "retention.ms": "retention_ms",
+    "retention.bytes": "retention_bytes",
+    "delete.retention.ms": "tombstone_retention_ms",
+    "min.compaction.lag.ms": "compaction_lag_ms",
+    MESSAGE_BYTES: "record_bytes_max",
+}
+ENABLE = "remote.storage.enable"
+LOCAL_FIELDS = {
+    "local.retention.bytes": "local_retention_bytes",
+    "local.retention.ms": "local_retention_ms",
+}
+# These configs are other names for settings of the topic.
+NATIVE_SETTINGS = {
+    POLICY: "compaction",
+    ENABLE: "local_retention_ms",
+    **NUMBER_FIELDS,
+    **LOCAL_FIELDS,
+}
 _INTEGER = re.compile(r"[+-]?[0-9]{1,19}")
 _DECIMAL = re.compile(
     r"[+-]?(?:[0-9]{1,30}(?:\.[0-9]{0,30})?|\.[0-9]{1,30})(?:[eE][+-]?[0-9]{1,3})?"

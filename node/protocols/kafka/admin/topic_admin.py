@@ -14,8 +14,9 @@ from uuid import UUID
 from kafka.protocol import admin as wire
 
 from node.api.topics.topology import Topic
+from node.protocols.kafka.admin.config_types import ENABLE
 from node.protocols.kafka.admin.placement_admin import odd_factor
-from node.protocols.kafka.admin.topic_configs import ENABLE, TopicConfigs, new_configs
+from node.protocols.kafka.admin.topic_configs import TopicConfigs, new_configs
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused
 from node.protocols.kafka.names import topic_name, topic_uuid
 from node.protocols.kafka.routes import KafkaCall, KafkaModule, KafkaRoute

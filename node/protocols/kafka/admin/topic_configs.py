@@ -23,6 +23,10 @@ from node.api.topics.definitions import kafka_configs_of
 from node.api.topics.topology import BYTES_LIMIT, Topic, has_kafka_retention, with_defaults
 from node.protocols.kafka.admin.config_types import (
     DEFAULTS,
+    ENABLE,
+    LOCAL_FIELDS,
+    MESSAGE_BYTES,
+    NUMBER_FIELDS,
     POLICY,
     TOPIC_CONFIGS,
     ConfigSource,
@@ -36,27 +40,11 @@ from quorumq.v1 import admin_pb2 as pb
 
 IN_SYNC = "min.insync.replicas"
 _NUMBER_MAX = 2**53 - 1
-_MESSAGE_BYTES = "max.message.bytes"
 _RETENTION_MINIMUMS = {"retention.ms": 1_000, "retention.bytes": 1 << 20}
-# The field of `pb.TopicConfig` for each config that is a plain number.
-_FIELDS = {
-    "retention.ms": "retention_ms",
-    "retention.bytes": "retention_bytes",
-    "delete.retention.ms": "tombstone_retention_ms",
-    "min.compaction.lag.ms": "compaction_lag_ms",
-    _MESSAGE_BYTES: "record_bytes_max",
-}
 
-ENABLE = "remote.storage.enable"
 COPY_DISABLE = "remote.log.copy.disable"
 DELETE_ON_DISABLE = "remote.log.delete.on.disable"
-LOCAL_FIELDS = {
-    "local.retention.bytes": "local_retention_bytes",
-    "local.retention.ms": "local_retention_ms",
-}
 TIERING_CONFIGS = (ENABLE, COPY_DISABLE, *LOCAL_FIELDS)
-# These configs are other names for settings of the topic.
-NATIVE_SETTINGS = {POLICY: "compaction", ENABLE: "local_retention_ms", **_FIELDS, **LOCAL_FIELDS}
 _TIERING_DEPENDENCIES = (*TIERING_CONFIGS, POLICY, "retention.bytes", "retention.ms")
 _AS_TOTAL = -2  # A local retention with this value equals the topic's total retention.
 _UNLIMITED = -1
@@ -83,7 +71,7 @@ class TopicConfigs:
         limits = dict(by_policy or {})
         imposed = {
             name: str(limits[setting] or -1)
-            for name, setting in _FIELDS.items()
+            for name, setting in NUMBER_FIELDS.items()
             if setting in limits
         }
         return cls(settings, given, imposed | tiering_configs(limits))
@@ -108,7 +96,7 @@ class TopicConfigs:
     def values(self) -> dict[str, str]:
         """Returns the value of every config that has one."""
         full = with_defaults(self.settings)
-        values = {name: str(getattr(full, setting)) for name, setting in _FIELDS.items()}
+        values = {name: str(getattr(full, setting)) for name, setting in NUMBER_FIELDS.items()}
         values[POLICY] = ",".join(_policies_of(self.settings))
         for name in _RETENTION_MINIMUMS:
             if POLICY in self.given and "delete" not in list_items(self.given[POLICY]):
@@ -120,7 +108,7 @@ class TopicConfigs:
     def overrides(self) -> list[str]:
         """Returns the names of the configs that were set, by a Kafka client or natively."""
         values = self.values()
-        fields = {POLICY: "compaction", **_FIELDS}
+        fields = {POLICY: "compaction", **NUMBER_FIELDS}
         explicit = (name for name, setting in fields.items() if self.settings.HasField(setting))
         non_default = (name for name in explicit if values[name] != DEFAULTS[name])
         return list(dict.fromkeys([*self.given, *non_default]))
@@ -153,7 +141,7 @@ class TopicConfigs:
             for name in _RETENTION_MINIMUMS:
                 if to_apply.setdefault(name, before[name]) != DEFAULTS[name]:
                     given[name] = to_apply[name]
-        for name in _FIELDS:
+        for name in NUMBER_FIELDS:
             if name in to_apply:
                 _apply_config(settings, name, to_apply[name])
         _set_policies(settings, policies)
@@ -188,7 +176,9 @@ def new_configs(
 ) -> TopicConfigs:
     """Returns a new topic's configs, starting from Kafka's defaults. Raises KafkaRefused."""
     empty = pb.TopicConfig(partitions=partitions, replication_factor=replication_factor)
-    return TopicConfigs(empty).changed({**dict.fromkeys(_FIELDS), **given}, replication_factor or 3)
+    return TopicConfigs(empty).changed(
+        {**dict.fromkeys(NUMBER_FIELDS), **given}, replication_factor or 3
+    )
 
 
 def _setting(name: str, value: str) -> int:
@@ -196,17 +186,17 @@ def _setting(name: str, value: str) -> int:
     number = int(value)
     if name in _RETENTION_MINIMUMS:
         return max(number, _RETENTION_MINIMUMS[name]) if 0 <= number <= _NUMBER_MAX else 0
-    return min(max(number, 1), BYTES_LIMIT) if name == _MESSAGE_BYTES else min(number, _NUMBER_MAX)
+    return min(max(number, 1), BYTES_LIMIT) if name == MESSAGE_BYTES else min(number, _NUMBER_MAX)
 
 
 def _apply_config(settings: pb.TopicConfig, name: str, value: str) -> None:
-    setattr(settings, _FIELDS[name], _setting(name, value))
-    if name == _MESSAGE_BYTES:
+    setattr(settings, NUMBER_FIELDS[name], _setting(name, value))
+    if name == MESSAGE_BYTES:
         # Kafka limits a batch as it is sent, and quorumq limits it after decompression.
         batch_bytes_max = settings.batch_bytes_max or BYTES_LIMIT
         settings.batch_bytes_max = max(batch_bytes_max, settings.record_bytes_max)
     elif name not in _RETENTION_MINIMUMS and value == DEFAULTS[name]:
-        settings.ClearField(_FIELDS[name])  # Nodes of older releases refuse these fields.
+        settings.ClearField(NUMBER_FIELDS[name])  # Nodes of older releases refuse these fields.
 
 
 def _keep_backlog_by_default(settings: pb.TopicConfig, given: Mapping[str, str]) -> None:
@@ -261,12 +251,12 @@ def _agrees(settings: pb.TopicConfig, stored: Mapping[str, str], name: str) -> b
         if not value:
             return not settings.compaction and not _has_retention(settings)
         return sorted(set(list_items(value))) == sorted(_policies_of(settings))
-    if name not in _FIELDS:
+    if name not in NUMBER_FIELDS:
         return True
     may_lack_delete = settings.compaction or stored.get(POLICY) == ""
     if name in _RETENTION_MINIMUMS and may_lack_delete and not _has_retention(settings):
         return True  # It has no effect without the policy `delete`.
-    return bool(getattr(with_defaults(settings), _FIELDS[name]) == _setting(name, value))
+    return bool(getattr(with_defaults(settings), NUMBER_FIELDS[name]) == _setting(name, value))
 
 
 def _check_in_sync(count: int, replication_factor: int) -> None:

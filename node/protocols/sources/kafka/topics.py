@@ -19,13 +19,8 @@ from node.api.topics.topology import BYTES_LIMIT
 from node.base.rpc.errors import RequestRefused
 from node.base.work.pace import pause_if_due
 from node.base.work.steps import slices
-from node.protocols.kafka.admin.config_types import DEFAULTS, POLICY, ConfigSource
-from node.protocols.kafka.admin.topic_configs import (
-    LOCAL_FIELDS,
-    TIERING_CONFIGS,
-    TopicConfigs,
-    new_configs,
-)
+from node.protocols.kafka.admin.config_types import DEFAULTS, LOCAL_FIELDS, POLICY, ConfigSource
+from node.protocols.kafka.admin.topic_configs import TIERING_CONFIGS, TopicConfigs, new_configs
 from node.protocols.kafka.errors import KafkaRefused
 from node.protocols.kafka.names import kafka_name, topic_name
 from node.protocols.sources.kafka.connection import Brokers, code_name

@@ -11,7 +11,7 @@ from node.protocols.sqs.errors import NOT_TEXT, quoted
 from node.protocols.sqs.shapes import Parameters
 from node.protocols.sqs.sns.errors import SnsError, invalid
 from node.protocols.sqs.sns.resolver import is_json_object
-from node.protocols.sqs.tags import KEY_LENGTH_MAX, TAGS_MAX, VALUE_LENGTH_MAX
+from node.protocols.sqs.tag_rules import KEY_LENGTH_MAX, TAGS_MAX, VALUE_LENGTH_MAX
 
 MESSAGE_BYTES_MAX = 1 << 20
 _MESSAGE_BYTES_MIN = 1_024

@@ -6,10 +6,9 @@ from dataclasses import replace
 
 from node.store.metadata.copies import former_names
 from node.store.metadata.events.model import EventResource, Scope, StoredEvent
+from node.store.metadata.topics.model import QUEUE_SUBSCRIPTION as QUEUE_SUBSCRIPTION
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.names import escape, unescape
-
-QUEUE_SUBSCRIPTION = "queue"
 
 
 def topic_resource(name: str) -> EventResource:

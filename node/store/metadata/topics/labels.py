@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from node.store.metadata.events.names import QUEUE_SUBSCRIPTION
-from node.store.metadata.topics.model import SESSION_QUEUE_PREFIX
+from node.store.metadata.topics.model import QUEUE_SUBSCRIPTION, SESSION_QUEUE_PREFIX
 
 
 def owners_label(topic: str, name: str, known_as: str) -> str:

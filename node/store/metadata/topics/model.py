@@ -13,6 +13,8 @@ from enum import IntEnum
 from cluster import features
 from cluster.controller.model import GroupOwner
 
+QUEUE_SUBSCRIPTION = "queue"
+
 REPLICATION_FACTOR = 3  # the default, if the cluster has that many nodes
 
 # All replicas must apply the same limits, so these belong to the machine version and are not node

@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import lru_cache
 
 from node.base.rpc.errors import RequestRefused
-from node.store.metadata.topics.model import is_short_name
+from node.store.metadata.topics.model import is_short_name, is_topic_name
 
 NAME_BYTES_MAX = 1_000
 DEAD_LETTER_QUEUE = "ActiveMQ.DLQ"  # of JMS and STOMP clients, in each namespace
@@ -88,3 +88,13 @@ def splits_escape(resource: str, length: int) -> bool:
     is_within_byte = "." in resource[start:length][-2:]
     is_within_character = _CONTINUATION_BYTE.match(resource, length) is not None
     return is_within_byte or is_within_character
+
+
+def full_name(name: str) -> str:
+    """Returns the name in the form `namespace/name`. Raises RequestRefused BAD_NAME."""
+    full = name if "/" in name else f"default/{name}"
+    if not is_topic_name(full):
+        raise RequestRefused(
+            "BAD_NAME", f"{name!r} is not a topic name: [namespace/]name of A-Za-z0-9._-"
+        )
+    return full

@@ -19,7 +19,6 @@ from node.base.records.ingest import HEADER_NAME_BYTES_MAX, SUBJECT_BYTES_MAX
 from node.base.rpc.errors import RequestRefused, check_within, not_enabled
 from node.base.rpc.field_masks import refuse_unknown_fields
 from node.partition.queues.update import backoff_ms
-from node.store.metadata.partition_router import full_name
 from node.store.metadata.topics.delivery_controls import (
     CONTROL_FIELDS,
     RateLimit,
@@ -30,6 +29,7 @@ from node.store.metadata.topics.delivery_controls import (
 )
 from node.store.metadata.topics.delivery_limits import wide_delivery_limit
 from node.store.metadata.topics.model import SUBSCRIPTIONS_MAX
+from node.store.metadata.topics.names import full_name
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.queues_pb2 import (
     DEAD_LETTER_STRATEGY_AT_LEAST_ONCE,
