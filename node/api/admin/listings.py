@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 from node.api.admin.ranking import Ranked, Ranking, size_by_name
 from node.base.rpc.call import Call, Deadline
@@ -32,7 +32,8 @@ class AdminListings:
     Ranking then replaces that page with the highest entries. A ranked list has only one page.
     """
 
-    def __init__(self, access: CatalogAccess, ranking: Ranking) -> None:
+    def __init__(self, access: CatalogAccess, ranking: Ranking, wall_ms: Callable[[], int]) -> None:
+        self._wall_ms = wall_ms
         self._ranking = ranking
         self._access = access
         self._catalog = access.catalog
@@ -137,7 +138,7 @@ class AdminListings:
             listed = [Ranked(topic.name, row.name) for topic, row in chosen]
             chosen = await self._ranking.page(request, listed, select_ranked, call)
             token = ""
-        now_ms = self._ranking.wall_ms()
+        now_ms = self._wall_ms()
         return pb.ListSubscriptionsResponse(
             subscriptions=[subscription_info(catalog, topic, row, now_ms) for topic, row in chosen],
             next_page_token=token,

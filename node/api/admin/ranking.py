@@ -37,7 +37,6 @@ class Ranking:
 
     def __init__(self, statistics: AdminStatistics) -> None:
         self._statistics = statistics
-        self.wall_ms = statistics.router.wall_ms
 
     async def page(
         self,

@@ -108,6 +108,6 @@ class AdminService:
         self.statistics = AdminStatistics(cluster, router, counters, disk, tasks)
         self.held_space = HeldSpace(cluster, self.statistics)
         self.ranking = Ranking(self.statistics)
-        self.listings = AdminListings(access, self.ranking)
+        self.listings = AdminListings(access, self.ranking, wall_ms)
         self.history = AdminHistory(cluster, router, self.statistics)
         self.groups = AdminConsumerGroups(access, self.subscriptions, self.statistics, groups)

@@ -195,7 +195,7 @@ async def _add_counts(call: ManagementCall, queues: Sequence[_Listed]) -> None:
             item |= _counts(info)
         else:
             is_down = call.api.queues.is_down(info.name, call.context, info.namespace)
-            item["state"] = "down" if is_down else "running"
+            item["state"] = "down" if is_down else _state(info)
 
 
 async def _add_nodes(call: ManagementCall, queues: Sequence[_Listed]) -> None:
@@ -272,10 +272,15 @@ def _declaration(serialized: bytes) -> JsonObject:
     }
 
 
+def _state(info: pb.QueueInfo) -> str:
+    """RabbitMQ cannot pause a queue, so the word for that is LavinMQ's."""
+    return "paused" if info.controls.paused else "running"
+
+
 def _counts(info: pb.QueueInfo) -> JsonObject:
     total = QueueTotals()
     total.add(info)
-    counts = totals_of([total]) | {"state": "running", "messages_delayed": info.delayed_messages}
+    counts = totals_of([total]) | {"state": _state(info), "messages_delayed": info.delayed_messages}
     if info.HasField("consumers"):
         counts["consumers"] = info.consumers
     if info.HasField("activity"):
