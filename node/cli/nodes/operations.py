@@ -98,7 +98,7 @@ def show_operation(operation: pb.Operation) -> None:
     shown_operation = as_dict(operation)
     if output.form == "table":
         shown_operation = operation_row(operation)
-        for name in ("dry_run", "discard"):
+        for name in ("dry_run", "discard", "moves_backlog"):
             if not shown_operation[name]:
                 del shown_operation[name]
         for name in ("started_at_ms", "ended_at_ms"):
