@@ -24,8 +24,9 @@ from node.messaging.schedules.occurrences import (
     ID_HEADER,
     NUMBER_HEADER,
     RECORD_BYTES_MAX,
+    schedule_key,
 )
-from node.messaging.schedules.service import ScheduleService, schedule_key
+from node.messaging.schedules.service import ScheduleService
 from node.store.metadata.topics.model import Topic, namespace_of
 from node.store.metadata.topics.names import escape
 from quorumq.v1 import schedules_pb2 as pb

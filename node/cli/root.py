@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import difflib
+import gc
 import importlib
 import os
 import sys
@@ -189,4 +190,5 @@ def main() -> None:
     # An error may have left output in the buffer. Its exit code outranks a failure to write that.
     with contextlib.suppress(standard_streams.OutputClosed, failures.CommandFailed):
         sys.stdout.flush()
+    gc.freeze()  # Collecting the modules at exit would take a tenth of a short command's time.
     sys.exit(code)

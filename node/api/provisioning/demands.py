@@ -22,7 +22,8 @@ from node.messaging.queues.replicated.directory import SUBSCRIPTION
 from node.messaging.queues.spec import spec_of
 from node.messaging.routing.arguments import stored_arguments
 from node.messaging.schedules.directory import ScheduleDirectory
-from node.messaging.schedules.service import SCHEDULES_MAX, schedule_key
+from node.messaging.schedules.occurrences import schedule_key
+from node.messaging.schedules.service import SCHEDULES_MAX
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.objects import model as objects
 from node.store.metadata.objects.model import MQTT_INBOUND_KIND, MQTT_OUTBOUND_KIND

@@ -23,7 +23,7 @@ from node.api.provisioning.rules import CHECKED_CALLS_MAX
 from node.base.rpc.errors import RequestRefused, bad_request, check_within
 from node.base.work.pace import paced
 from node.messaging.schedules.directory import ScheduleDirectory
-from node.messaging.schedules.service import schedule_key
+from node.messaging.schedules.occurrences import schedule_key
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.security.model import ACLS_PER_PRINCIPAL_MAX, DEFAULT_PRINCIPAL, AclRule
 from node.store.metadata.security.tables import canonical_name

@@ -36,8 +36,7 @@ from node.cli.definitions.resource_forms import named, named_topic, optional, re
 from node.cli.framework.configs import field_value
 from node.messaging.mqtt.mappings.rules import check_mapping
 from node.messaging.routing.arguments import SNS_ROLE, stored_arguments
-from node.messaging.schedules.occurrences import stored_record
-from node.messaging.schedules.service import schedule_key
+from node.messaging.schedules.occurrences import schedule_key, stored_record
 from node.messaging.schedules.timeline import first_progress
 from node.protocols.amqp import arguments as amqp
 from node.protocols.amqp import record_headers

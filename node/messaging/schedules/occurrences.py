@@ -8,9 +8,12 @@ from node.base.records.batches import batch_of
 from node.base.records.ingest import ingest
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.store.metadata.topics.model import Topic
+from node.store.metadata.topics.names import escape
 from node.store.metadata.topics.topic_settings import settings_of
 from node.v1.schedules_pb2 import StoredSchedule
 from quorumq.v1 import records_pb2 as pb
+
+ID_BYTES_MAX = 255
 
 ID_HEADER = "schedule-id"
 NUMBER_HEADER = "schedule-occurrence"
@@ -58,3 +61,10 @@ def batch_count_max(stored: StoredSchedule, topic: Topic) -> int:
     """Returns how many occurrences one transaction may store."""
     bytes_max = min(_BATCH_BYTES_MAX, settings_of(topic).limits.batch_bytes_max)
     return max(1, min(_BATCH_RECORDS_MAX, bytes_max // (len(stored.record) + _ADDED_BYTES_MAX)))
+
+
+def schedule_key(namespace: str, schedule_id: str) -> str:
+    """Returns the name of a schedule's catalog object. Raises RequestRefused for a bad id."""
+    if not 1 <= len(schedule_id.encode()) <= ID_BYTES_MAX:
+        raise bad_request("schedule_id", f"must have 1 to {ID_BYTES_MAX} bytes")
+    return f"{namespace}/{escape(schedule_id)}"

@@ -19,7 +19,11 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.messaging.queues.replicated.directory import QueueDirectory
 from node.messaging.schedules.directory import Schedule, ScheduleDirectory
-from node.messaging.schedules.occurrences import check_accepted, stored_record
+from node.messaging.schedules.occurrences import (
+    check_accepted,
+    schedule_key,
+    stored_record,
+)
 from node.messaging.schedules.pending import outcome_of
 from node.messaging.schedules.timeline import first_progress
 from node.messaging.transactions.service import TransactionService
@@ -32,19 +36,11 @@ from node.store.metadata.topics.names import escape
 from node.v1.schedules_pb2 import ScheduleCreator, StoredSchedule
 from quorumq.v1 import schedules_pb2 as pb
 
-ID_BYTES_MAX = 255
 # These count unfinished schedules. One principal can use half of each.
 SCHEDULES_MAX = 10_000
 SCHEDULES_BYTES_MAX = 32 << 20
 # Room that is reserved for a schedule's progress, which grows after its creation.
 _PROGRESS_BYTES_MAX = 3_000
-
-
-def schedule_key(namespace: str, schedule_id: str) -> str:
-    """Returns the name of a schedule's catalog object. Raises RequestRefused for a bad id."""
-    if not 1 <= len(schedule_id.encode()) <= ID_BYTES_MAX:
-        raise bad_request("schedule_id", f"must have 1 to {ID_BYTES_MAX} bytes")
-    return f"{namespace}/{escape(schedule_id)}"
 
 
 @dataclass(eq=False)
