@@ -275,7 +275,7 @@ class ReplicatedQueue:
         services = self._services
         if not self._row.subscription_config.declared.auto_delete:
             operation = services.views.count
-        request = CountQueueRequest(renew=renew)
+        request = CountQueueRequest(renew=renew, is_declaration=renew)
         if (info := await self._counted(operation, request, call, Deadline.of(call))) is None:
             await services.spread()
         return info
