@@ -149,6 +149,7 @@ from node.messaging.queues.replicated.queue import ReplicatedServices
 from node.messaging.queues.replicated.views import QueueViews
 from node.messaging.queues.service import NamedQueues
 from node.messaging.queues.streams.views import StreamViews
+from node.messaging.queues.transient.directory import TransientDirectory
 from node.messaging.queues.transient.inspection import TransientInspector
 from node.messaging.queues.transient.service import TransientQueues
 from node.messaging.routing.barrier import TopologyBarrier
@@ -443,6 +444,7 @@ class Services:
             self._objects,
             counters,
             tasks,
+            known=self._exclusive_queues,
             spread=barrier.spread,
             spill_files=spill_files,
             events=self._events,
@@ -579,6 +581,7 @@ class Services:
             counters=self._counters,
         )
         self.warnings.register(authenticator.warnings)
+        self._exclusive_queues = TransientDirectory(access.catalog)
         self._admission = admission = Admission(
             access,
             options,
@@ -586,6 +589,7 @@ class Services:
             audit=self._audit,
             events=self._events,
             counters=self._counters,
+            transient=self._exclusive_queues,
         )
         self._logins = LoginStore(cluster, access.catalog, authenticator, self._tasks)
         self._router.watch_catalog(admission.catalog_changed)

@@ -40,6 +40,7 @@ from node.base.rpc.errors import RequestRefused, refused_of
 from node.base.shares import Slots
 from node.log.events.service import EventLog
 from node.log.redis_streams.renaming import renaming_of
+from node.messaging.queues.transient.directory import TransientDirectory
 from node.store.metadata.catalog_access import FRESH_S, CatalogAccess
 from node.v1.definitions_pb2 import StoredRedisKey
 from quorumq.channel import CallFailed
@@ -79,13 +80,14 @@ class Admission:
         audit: AuditLog,
         events: EventLog,
         counters: NodeCounters,
+        transient: TransientDirectory,
     ) -> None:
         self.mode = options.mode
         self.is_enabled = options.mode is not AuthMode.DISABLED
         self.hides_names = self.is_enabled and options.hides_names
         self.catalog = access.catalog
         self.authorizer = StandbyAuthorizer(access.catalog)
-        self.reply_rule = ReplyRule(access.catalog, hides_names=options.hides_names)
+        self.reply_rule = ReplyRule(access.catalog, transient, hides_names=options.hides_names)
         self.quotas = PrincipalQuotas(access.catalog, counters)
         self.challenge = authenticator.challenge
         self.single_sign_on = authenticator.single_sign_on

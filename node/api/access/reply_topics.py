@@ -90,11 +90,13 @@ class ReplyRule:
     `hides_names`, every address therefore needs a right, whatever exists.
     """
 
-    def __init__(self, catalog: TopicCatalog, *, hides_names: bool = False) -> None:
+    def __init__(
+        self, catalog: TopicCatalog, transient: TransientDirectory, *, hides_names: bool = False
+    ) -> None:
         self._hides_names = hides_names
         self._catalog = catalog
-        self._transient = TransientDirectory(catalog)
-        self._directory = DestinationDirectory(catalog, QueueDirectory(catalog), self._transient)
+        self._transient = transient
+        self._directory = DestinationDirectory(catalog, QueueDirectory(catalog), transient)
 
     def check_record(self, record: bytes, topic: str, context: RequestContext) -> tuple[()]:
         """Checks one serialized record for a topic. Batches are checked in `parts`."""
@@ -198,8 +200,10 @@ class ReplyRule:
         if (stored := self._catalog.object_by_name(QUEUE_KIND, key)) is not None:
             topic = self._catalog.topic_by_id(stored.topic_id)
             yield key if topic is None else topic.name
-        elif self._catalog.topic_by_name(key) is not None or (
-            not must_exist and self._is_near(namespace, name)
+        elif (
+            self._catalog.topic_by_name(key) is not None
+            or self._transient.get(key) is not None
+            or (not must_exist and self._is_near(namespace, name))
         ):
             yield key
 

@@ -128,6 +128,7 @@ class DestinationApi:
         )
         self.follow = FollowingApi(readers, admin.partitions, admission).follow
         self._queues = queues
+        self._transient = queues.transient.directory
         self._live = live
         self._routing = routing
         self.barrier = routing.barrier
@@ -146,14 +147,15 @@ class DestinationApi:
         self._watchers: dict[Callable[[], None], None] = {}
         self._is_change_due = False
         router.watch_catalog(self._changed)
+        self._transient.watch_announcements(self._changed)
 
     @property
     def version(self) -> int:
-        """Rises with every change of the catalog."""
-        return self._catalog.version
+        """Rises with every change of the catalog or of the announced temporary destinations."""
+        return self._catalog.version + self._transient.announcement_changes
 
     def watch(self, listener: Callable[[], None]) -> Callable[[], None]:
-        """Calls the listener soon after each catalog change. Returns an unsubscribe function."""
+        """Calls the listener soon after each rise of `version`. The result unsubscribes it."""
         self._watchers[listener] = None
         return partial(self._watchers.pop, listener, None)
 
@@ -550,6 +552,8 @@ class DestinationApi:
         if name != DEAD_LETTER_QUEUE:
             await self.open_dead_letter_queue(context)
         key = context.queue_key(name)
+        if self._transient.get(key) is not None:  # The catalog may not know it.
+            raise QueueLocked(name)
         declarations = self._queues.declarations
         for _ in range(_ATTEMPTS_MAX):
             queue = await declarations.declare(key, name, with_chosen_name(key, spec), context)

@@ -23,6 +23,7 @@ from node.base.work.budget import WorkBudget
 from node.base.work.steps import Steps
 from node.messaging.queues.replicated.directory import QueueDirectory
 from node.messaging.queues.transient.directory import (
+    TEMPORARY_SCHEMES,
     TransientDirectory,
     TransientTarget,
     reply_target,
@@ -335,6 +336,8 @@ class ExchangeRouter:
         )
         if version != self._catalog.version:
             return route  # The catalog has changed between two steps, so it must not be cached.
+        if any(key.startswith(TEMPORARY_SCHEMES) for key in keys):
+            return route  # Such a queue can come and go without a change of the catalog.
         # A reply address may never be used again.
         if message.is_cacheable and not any(target.is_mailbox for target in route.transient_queues):
             items = _ITEMS_PER_ROUTE + len(keys) + len(queues) + len(missing) + len(seen) - 1

@@ -159,6 +159,9 @@ class JmsClient(ClientEnd):
         await self.call(c.DestinationInfo(self.id, destination))
         return destination
 
+    async def delete(self, destination):
+        await self.call(c.DestinationInfo(self.id, destination, c.DestinationChange.REMOVE))
+
     async def close(self, last_delivered=-1):
         await self.call(c.RemoveInfo(self.id, last_delivered))
         self.tell(c.ShutdownInfo())

@@ -2,14 +2,15 @@
 
 A *transient* queue lives in one node's memory, where a random *token* identifies it. It is either
 an exclusive queue, which has a catalog object, or a reply *mailbox*, whose address holds the node's
-id and the token.
+id and the token. A young temporary destination has no object yet, and is known from its node's
+*announcement* (announcements.py).
 """
 
 from __future__ import annotations
 
 import re
 import secrets
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from google.protobuf.message import DecodeError
@@ -43,6 +44,30 @@ class TransientTarget:
     revision: int = 0  # of the catalog object
     claimant: bytes = b""  # identifies a client across failovers; see QueueOwner
     dead_letters_refused: bool = False  # The messages that it refuses become dead letters.
+
+    @classmethod
+    def of_definition(
+        cls, key: str, definition: TransientQueueDefinition, *, revision: int
+    ) -> TransientTarget:
+        return cls(
+            name=definition.name,
+            key=key,
+            node_id=definition.node_id,
+            token=definition.token,
+            revision=revision,
+            claimant=definition.claimant,
+            dead_letters_refused=definition.dead_letters_refused,
+        )
+
+    def definition(self) -> TransientQueueDefinition:
+        """Returns the value of its catalog object, without the queue's settings."""
+        return TransientQueueDefinition(
+            name=self.name,
+            node_id=self.node_id,
+            token=self.token,
+            claimant=self.claimant,
+            dead_letters_refused=self.dead_letters_refused,
+        )
 
     @property
     def storage_id(self) -> str:
@@ -90,34 +115,80 @@ def reply_target(address: str) -> TransientTarget | None:
 
 
 class TransientDirectory:
-    """Reads the objects of kind `queue` that have no topic, and parses each of them once."""
+    """Reads the objects of kind `queue` that have no topic, and parses each of them once.
+
+    It also holds the announced queues, which count only while their key has no object.
+    """
 
     def __init__(self, catalog: TopicTables) -> None:
         self._catalog = catalog
         self._targets: dict[str, TransientTarget] = {}
         self._listed: Sequence[TransientTarget] = ()
         self._listed_version = 0
+        self._announced: dict[str, TransientTarget] = {}
+        self._watchers: list[Callable[[], None]] = []
+        self.announcement_changes = 0
 
     def get(self, key: str) -> TransientTarget | None:
         row = self._catalog.objects.get((QUEUE_KIND, key))
-        return None if row is None or row.topic_id else self._target(row)
+        if row is None:
+            return self._announced.get(key)
+        return None if row.topic_id else self._target(row)
 
     def has(self, target: TransientTarget) -> bool:
-        """Returns whether the catalog has this very queue, and not a later one of its name."""
-        try:
-            current = self.get(target.key)
-        except StorageError:  # Exclusive queues are in memory, so only a miss reads the disk.
-            return False
-        return current is not None and current.token == target.token
+        """Returns whether this very queue exists, and not a later one of its name."""
+        return self._current(target) is not None
+
+    def is_recorded(self, target: TransientTarget) -> bool:
+        """Returns whether this very queue has an object in the catalog."""
+        current = self._current(target)
+        return current is not None and current.revision > 0
 
     def all(self) -> Sequence[TransientTarget]:
-        """Returns the queues in order of creation, and forgets those that were deleted."""
+        recorded = self.recorded()
+        if not self._announced:
+            return recorded
+        return [*recorded, *(one for one in self.announced() if one.key not in self._targets)]
+
+    def recorded(self) -> Sequence[TransientTarget]:
+        """Returns the queues that have objects in order of creation, and forgets deleted ones."""
         if self._listed_version != self._catalog.edits:
             self._listed_version = self._catalog.edits
             rows = self._catalog.objects_of_topic("")
             self._listed = [self._target(row) for row in rows if row.kind == QUEUE_KIND]
             self._targets = {target.key: target for target in self._listed}
         return self._listed
+
+    def announced(self) -> list[TransientTarget]:
+        return list(self._announced.values())
+
+    def is_announced(self, target: TransientTarget) -> bool:
+        announced = self._announced.get(target.key)
+        return announced is not None and announced.token == target.token
+
+    def add_announced(self, target: TransientTarget) -> None:
+        self._announced[target.key] = target
+        self._announcements_changed()
+
+    def drop_announced(self, target: TransientTarget) -> None:
+        if self.is_announced(target):
+            del self._announced[target.key]
+            self._announcements_changed()
+
+    def watch_announcements(self, changed: Callable[[], None]) -> None:
+        self._watchers.append(changed)
+
+    def _announcements_changed(self) -> None:
+        self.announcement_changes += 1
+        for changed in self._watchers:
+            changed()
+
+    def _current(self, target: TransientTarget) -> TransientTarget | None:
+        try:
+            current = self.get(target.key)
+        except StorageError:  # Exclusive queues are in memory, so only a miss reads the disk.
+            return None
+        return current if current is not None and current.token == target.token else None
 
     def _target(self, row: StoredObject) -> TransientTarget:
         target = self._targets.get(row.name)
@@ -126,13 +197,6 @@ class TransientDirectory:
                 definition = TransientQueueDefinition.FromString(row.value)
             except DecodeError:  # Only a restore can store an unchecked value. No node owns it.
                 definition = TransientQueueDefinition()
-            target = self._targets[row.name] = TransientTarget(
-                name=definition.name,
-                key=row.name,
-                node_id=definition.node_id,
-                token=definition.token,
-                revision=row.revision,
-                claimant=definition.claimant,
-                dead_letters_refused=definition.dead_letters_refused,
-            )
+            target = TransientTarget.of_definition(row.name, definition, revision=row.revision)
+            self._targets[row.name] = target
         return target

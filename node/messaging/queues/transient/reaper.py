@@ -81,7 +81,7 @@ class TransientReaper:
     async def delete_orphans(self) -> None:
         async for _ in every(_SCAN_EVERY_S):
             self.close_lost()
-            targets = [one for one in self.directory.all() if one.key not in self._closed]
+            targets = [one for one in self.directory.recorded() if one.key not in self._closed]
             await self._delete(targets, self._is_orphan)
 
     async def delete_abandoned(self) -> None:
@@ -89,7 +89,7 @@ class TransientReaper:
         leader runs it."""
         suspects: set[int] = set()
         async for _ in every(_SCAN_EVERY_S):
-            targets = self.directory.all()
+            targets = self.directory.recorded()
             dead = set(filter(self.is_dead, {target.node_id for target in targets}))
             # A leader that was cut off itself until a moment ago needs time to hear the others.
             gone = dead & suspects
@@ -103,7 +103,7 @@ class TransientReaper:
         self, targets: list[TransientTarget], is_due: Callable[[TransientTarget], bool]
     ) -> None:
         async def delete(target: TransientTarget) -> None:
-            if is_due(target) and self.directory.has(target):
+            if is_due(target) and self.directory.is_recorded(target):
                 command = DeleteObject(kind=QUEUE_KIND, name=target.key, revision=target.revision)
                 await self.cluster.controller.propose(command, timeout_ms=_PROPOSAL_TIMEOUT_MS)
                 if target.key not in self._closed:

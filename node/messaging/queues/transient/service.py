@@ -2,20 +2,23 @@
 
 A *transient* queue is an exclusive queue or a reply mailbox. It lives in the memory of the node of
 its *owner*, the connection that declared it. Other nodes forward its messages there.
-A random *token* identifies it on that node, and an exclusive queue also has a catalog object.
+A random *token* identifies it on that node, and an exclusive queue also has a catalog object. A
+temporary destination begins with an *announcement* instead, and gets its object only if it lasts.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
+from typing import NamedTuple
 
 from cluster.api import Cluster, peer_method
-from cluster.tasks import TaskGroup
+from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.keyed_tasks import KeyedTasks
 from node.base.background.leading import while_leading
-from node.base.background.timing import RETRY_S, Timers
+from node.base.background.timing import RETRY_S, Timers, wait_at_most
 from node.base.counters import NodeCounters
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
@@ -23,6 +26,7 @@ from node.base.work.pace import paced
 from node.delivery.dead_letters.memory import MemoryLetters
 from node.log.events.service import EventLog
 from node.messaging.queues.transient import directory
+from node.messaging.queues.transient.announcements import Announcements
 from node.messaging.queues.transient.budget import TransientBudget
 from node.messaging.queues.transient.directory import TransientDirectory, TransientTarget
 from node.messaging.queues.transient.events import TransientEvents
@@ -36,12 +40,13 @@ from node.messaging.queues.transient.host import Ending
 from node.messaging.queues.transient.memory_queue import InMemoryQueue
 from node.messaging.queues.transient.owner import QueueLocked, QueueOwner
 from node.messaging.queues.transient.prepared import PreparedCopies
-from node.messaging.queues.transient.reaper import TransientReaper
+from node.messaging.queues.transient.reaper import OWNER_SILENCE_MS, TransientReaper
 from node.messaging.queues.transient.spill import SpillStore
 from node.partition.queues.update import LetterRoute
 from node.store.metadata.objects.access import CatalogObjects
 from node.store.metadata.objects.commands import PutObject
 from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
+from node.store.metadata.objects.virtual_hosts import host_in_force
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.policies.earlier_ttls import keeps_expiries
 from node.store.metadata.policies.matching import policies_of
@@ -60,17 +65,32 @@ NODE_QUEUES_MAX = 10_000
 
 _PROBE_TIMEOUT_S = 1.0
 _REMOVAL_WAIT_S = 2.0
+_RECORD_AFTER_S = 1.0  # An announced queue that lasts so long gets its catalog object.
 # The expiry ends a mailbox whose consumer was refused.
 _MAILBOX = QueueConfig(auto_delete=True, idle_expiry_ms=30_000)
+
+
+class _Announced(NamedTuple):
+    closed: asyncio.Event  # set when the queue ends
+    task: asyncio.Task[None]  # ends with the withdrawal of the announcement
 
 
 class _Declarations:
     """Tracks this node's exclusive queues in the catalog."""
 
     def __init__(self) -> None:
-        self.queues: dict[InMemoryQueue, None] = {}  # These were seen in the catalog.
-        self.pending = 0  # the number of declarations in progress
+        self.queues: dict[InMemoryQueue, None] = {}  # These were announced, or seen in the catalog.
+        self.announced: dict[InMemoryQueue, _Announced] = {}  # until they are withdrawn
+        self.pending: list[str] = []  # the keys of the declarations in progress
         self.checked_edits = 0  # At this count of edits, `queues` was compared with the catalog.
+
+    @contextmanager
+    def declaring(self, key: str) -> Iterator[None]:
+        self.pending.append(key)
+        try:
+            yield
+        finally:
+            self.pending.remove(key)
 
 
 class _PolicyUpdates:
@@ -118,13 +138,14 @@ class TransientQueues:
         counters: NodeCounters,
         tasks: TaskGroup,
         *,
+        known: TransientDirectory,
         spread: Callable[[], Awaitable[object]],
         spill_files: SpillFiles,
         events: EventLog,
         dead_letters: MemoryLetters,
     ) -> None:
         """`spread` returns when the other nodes route by this node's version of the catalog."""
-        self.directory = TransientDirectory(objects.catalog)
+        self.directory = known
         self.budget = TransientBudget(counters)
         self.spill = SpillStore(spill_files, counters, tasks)
         self.prepared = PreparedCopies(cluster, self.spill, self._is_gone)
@@ -146,6 +167,9 @@ class TransientQueues:
         self._links: dict[int, TransientLink] = {}
         self._reaper = TransientReaper(
             cluster, self.directory, self._held, self._close_lost, reports.lost
+        )
+        self._announcements = Announcements(
+            cluster, router, self.directory, tasks, self._is_taken, self._has_ended
         )
         cluster.calls.serve(FORWARD, ForwardingReceiver(self._enqueue, self.spill).serve)
         cluster.calls.serve(PROBE, self._serve_probe)
@@ -236,6 +260,7 @@ class TransientQueues:
             if is_held is None:
                 await asyncio.sleep(RETRY_S)
             else:
+                self.directory.drop_announced(target)
                 await self._objects.delete(partial(self._object_of, target), deadline)
         return None
 
@@ -244,7 +269,7 @@ class TransientQueues:
         for queue in self.queues:
             queue.close(Ending.NODE_LOST)
         if within_s > 0:
-            await self._reaper.await_discarded(min(within_s, _REMOVAL_WAIT_S))
+            await wait_at_most(within_s, self._await_closed())
 
     def has_dead_letter_room(self, queue: TransientTarget, route: LetterRoute) -> bool:
         return self._dead_letters.has_room(namespace_of(queue.key), route)
@@ -274,18 +299,28 @@ class TransientQueues:
         del self._owners.pop(queue).queues[queue]
         self._declared.queues.pop(queue, None)
         self.counters.transient_queues_now = len(self._declared.queues)
-        if self.directory.has(queue.target):
+        self.directory.drop_announced(target)
+        if (announced := self._declared.announced.get(queue)) is not None:
+            announced.closed.set()
+        if self.directory.is_recorded(target):
             self._reaper.discard(queue.key)
 
     async def await_removals(self) -> None:
-        await self._reaper.await_discarded(_REMOVAL_WAIT_S)
+        await self._await_closed()
         await self._spread()
+
+    async def _await_closed(self) -> None:
+        """Waits briefly until the announcements and objects of the closed queues are gone."""
+        deadline = Deadline(_REMOVAL_WAIT_S)
+        if ending := [one.task for one in self._declared.announced.values() if one.closed.is_set()]:
+            await asyncio.wait(ending, timeout=deadline.left_s())
+        await self._reaper.await_discarded(deadline.left_s())
 
     async def create(
         self, key: str, name: str, config: QueueConfig, owner: QueueOwner, deadline: Deadline
     ) -> InMemoryQueue | None:
         """Returns None if another transient queue has taken the name."""
-        if len(self._declared.queues) + self._declared.pending >= NODE_QUEUES_MAX:
+        if len(self._declared.queues) + len(self._declared.pending) >= NODE_QUEUES_MAX:
             text = f"this node has {NODE_QUEUES_MAX} exclusive queues, the maximum"
             raise RequestRefused("QUOTA", text, limit=("transient_queues", NODE_QUEUES_MAX))
         node_id = self._cluster.node_id
@@ -299,17 +334,17 @@ class TransientQueues:
             dead_letters_refused=config.overflow == QUEUE_OVERFLOW_REJECT_PUBLISH_DLX,
         )
         queue = self._hold(target, config, owner)
-        self._declared.pending += 1
+        may_announce = self._may_announce(target)
         try:
-            stored = await self._objects.write(partial(self._declaration, target, config), deadline)
+            with self._declared.declaring(key):
+                if may_announce and await self._announcements.announce(target):
+                    self._follow_announced(queue)
+                elif not await self._record(queue, deadline):
+                    queue.close()
+                    return None
         except BaseException:  # If the command commits later, a scan deletes its object.
             queue.close()
             raise
-        finally:
-            self._declared.pending -= 1
-        if stored is None:
-            queue.close()
-            return None
         if queue.is_closed:
             raise _owner_closed()
         self._declared.queues[queue] = None
@@ -317,28 +352,86 @@ class TransientQueues:
         self._declared.checked_edits = 0  # The next `_close_lost` must check this queue too.
         return queue
 
+    def _may_announce(self, target: TransientTarget) -> bool:
+        if not target.is_temporary:
+            return False
+        host = host_in_force(self._objects.catalog, namespace_of(target.key))
+        if host is not None and host.HasField("queues_max"):
+            return False  # Only the catalog can enforce that limit.
+        return self._announcements.may_announce(target.key)
+
+    def _follow_announced(self, queue: InMemoryQueue) -> None:
+        closed = asyncio.Event()
+        if queue.is_closed:
+            self.directory.drop_announced(queue.target)
+            closed.set()
+        try:
+            task = self._tasks.start(self._end_announcement(queue, closed), name="announced queue")
+        except TaskGroupClosing:
+            raise RequestRefused("NODE_DRAINING", "the node is stopping") from None
+        self._declared.announced[queue] = _Announced(closed, task)
+
+    async def _end_announcement(self, queue: InMemoryQueue, closed: asyncio.Event) -> None:
+        """Withdraws the announcement once the queue has ended, or all nodes have its object."""
+        # After this time, other nodes may have taken this one for dead and dropped the messages.
+        deadline = Deadline(OWNER_SILENCE_MS / 1000)
+        await wait_at_most(_RECORD_AFTER_S, closed.wait())
+        await self._keep_recording(queue, deadline)
+        is_recorded = self.directory.is_recorded(queue.target)
+        if queue.is_closed:
+            if is_recorded:
+                self._reaper.discard(queue.key)
+        elif is_recorded and deadline.left_s():
+            await self._spread()
+        else:
+            self._lose(queue)
+        await self._announcements.withdraw(queue.target)
+        del self._declared.announced[queue]
+        self._declared.checked_edits = 0  # The next `_close_lost` must check this queue too.
+
+    async def _keep_recording(self, queue: InMemoryQueue, deadline: Deadline) -> None:
+        """Tries to create the object of an announced queue, until it exists or the name is lost."""
+        while not queue.is_closed and deadline.left_s():
+            try:
+                with self._declared.declaring(queue.key):
+                    await self._record(queue, deadline)
+            except QueueLocked:
+                return
+            except RequestRefused:
+                await asyncio.sleep(RETRY_S)
+            else:
+                return
+
+    async def _record(self, queue: InMemoryQueue, deadline: Deadline) -> bool:
+        """Creates the queue's object. Returns False if a transient queue already has the key."""
+        make = partial(self._declaration, queue.target, queue.declared)
+        return await self._objects.write(make, deadline) is not None
+
+    def _is_taken(self, key: str) -> bool:
+        is_known = self.directory.get(key) is not None or self._has_replicated_queue(key)
+        return is_known or key in self._declared.pending
+
+    def _has_replicated_queue(self, key: str) -> bool:
+        """A replicated queue has either an object, or only a subscription called `queue`."""
+        catalog = self._objects.catalog
+        if (row := catalog.objects.get((QUEUE_KIND, key))) is not None:
+            return bool(row.topic_id)
+        topic = catalog.topic_by_name(key)
+        return topic is not None and catalog.subscription_by_name(topic.number, "queue") is not None
+
     def _declaration(
         self, target: TransientTarget, config: QueueConfig, request_id: int
     ) -> PutObject | None:
-        """Returns the command that creates the queue's object, or None if another transient queue
-        has the key. Raises QueueLocked if a replicated queue has it."""
-        if self.directory.get(target.key) is not None:
+        """Returns the command that creates the queue's object, or None if it exists or another
+        transient queue has the key. Raises QueueLocked if a replicated queue has it."""
+        current = self.directory.get(target.key)
+        if current is not None and (current.revision or current.token != target.token):
             return None
-        catalog = self._objects.catalog
-        topic = catalog.topic_by_name(target.key)
-        # A replicated queue has either an object, or only a subscription called `queue`.
-        if (QUEUE_KIND, target.key) in catalog.objects:
+        if self._has_replicated_queue(target.key):
             raise QueueLocked(target.name)
-        if topic is not None and catalog.subscription_by_name(topic.number, "queue") is not None:
-            raise QueueLocked(target.name)
-        definition = pb.TransientQueueDefinition(
-            name=target.name,
-            node_id=target.node_id,
-            token=target.token,
-            claimant=target.claimant,
-            dead_letters_refused=target.dead_letters_refused,
-            config=QueueConfig(**values_of(config, (*DEAD_LETTER_FIELDS, "shows_delivery_count"))),
-        )
+        definition = target.definition()
+        shown = values_of(config, (*DEAD_LETTER_FIELDS, "shows_delivery_count"))
+        definition.config.CopyFrom(QueueConfig(**shown))
         return PutObject(
             kind=QUEUE_KIND,
             name=target.key,
@@ -364,14 +457,17 @@ class TransientQueues:
         if self._declared.checked_edits == self._objects.catalog.edits:
             return
         self._declared.checked_edits = self._objects.catalog.edits
-        declared = self._declared.queues
-        lost = [(q, self._owners[q]) for q in declared if not self.directory.has(q.target)]
-        self.counters.transient_lost_queues += len(lost)
-        for queue, owner in lost:
-            if not owner.is_closed:
-                text = f"exclusive queue '{queue.name}' was deleted: its node was silent"
-                owner.on_lost(text + (", or its client has reconnected" if owner.claimant else ""))
-            queue.close()
+        declared = [q for q in self._declared.queues if q not in self._declared.announced]
+        for queue in [q for q in declared if not self.directory.has(q.target)]:
+            self._lose(queue)
+
+    def _lose(self, queue: InMemoryQueue) -> None:
+        self.counters.transient_lost_queues += 1
+        owner = self._owners.get(queue)  # An earlier loss may have closed its connection.
+        if owner is not None and not owner.is_closed:
+            text = f"exclusive queue '{queue.name}' was deleted: its node was silent"
+            owner.on_lost(text + (", or its client has reconnected" if owner.claimant else ""))
+        queue.close()
 
     def _enqueue(self, token: bytes, data: bytes, transaction: bytes) -> RequestRefused | None:
         """Returns the queue's refusal, if any. A message for a deleted queue is dropped."""
@@ -387,8 +483,11 @@ class TransientQueues:
         return not self.directory.has(target)
 
     def _object_of(self, target: TransientTarget) -> StoredObject | None:
-        is_there = self.directory.has(target)
+        is_there = self.directory.is_recorded(target)
         return self._objects.catalog.objects[QUEUE_KIND, target.key] if is_there else None
+
+    async def _has_ended(self, target: TransientTarget) -> bool:
+        return self._reaper.is_dead(target.node_id) or await self._probe(target) is False
 
     async def _probe(self, target: TransientTarget) -> bool | None:
         """Returns whether the queue's node holds it, or None if the node does not answer."""
