@@ -11,12 +11,13 @@ import pytest
 
 from tests.simulation.groups.harness import controller_of
 from tests.simulation.loop import run_simulation
-from tests.simulation.round_trips import queue_patterns, transaction_patterns
+from tests.simulation.round_trips import queue_patterns, request_patterns, transaction_patterns
 from tests.simulation.round_trips.page import published
 from tests.simulation.round_trips.waits import AllProtocols, Scene
 
 PATTERNS = {
     **queue_patterns.PATTERNS,
+    **request_patterns.PATTERNS,
     **transaction_patterns.PATTERNS,
 }
 
