@@ -27,7 +27,7 @@ class _Limit:
     setting: str
     effect: str
     deletes: bool
-    age_ms: int | None = None  # None if it does not depend on the age of a message
+    age_ms: int = 0  # 0 if it does not depend on the age of a message
 
 
 @dataclass(eq=False, repr=False)
@@ -51,12 +51,17 @@ class PauseLosses:
         # A counted loss would make a protection refuse the pause, which deletes nothing by itself.
         may_count = not subscription_protection(self.change.old, old.row)
         for limit in (*_queue_limits(new.settings), *_topic_limits(storage)):
-            if may_count and limit.age_ms is not None and limit.age_ms > duration_ms:
+            warning = f"during the pause, {limit.effect}"
+            # The leaders count it as a TTL, so the two must do the same to a message.
+            is_like_ttl = limit.deletes != new.settings.gives_up_expired
+            if may_count and is_like_ttl and limit.age_ms > duration_ms:
                 _count_older_than(request, limit.age_ms - duration_ms)
-            elif limit.deletes:
+                self.report.warn_if_losing(new.row.subscription_id, warning)
+                continue
+            self.report.warn(warning)
+            if limit.deletes:
                 self.report.impact.may_delete_data = True
                 self.questions.report_line(topic, new.row).settings.append(limit.setting)
-            self.report.warn(f"during the pause, {limit.effect}")
 
 
 def _count_older_than(request: PartitionImpactRequest, age_ms: int) -> None:

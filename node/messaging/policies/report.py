@@ -28,11 +28,16 @@ class ImpactReport:
         self.routes: dict[str, int] = {}  # as in PreviewCallsResponse
         self.untiered: list[str] = []  # the topics that a policy for local retention skips
         self._warnings: dict[str, None] = {}
+        self._warnings_if_losing: list[tuple[str, str]] = []
         self._skipped: dict[str, None] = {}
 
     def warn(self, text: str) -> None:
         if text:
             self._warnings[text] = None
+
+    def warn_if_losing(self, key: str, text: str) -> None:
+        """Adds a warning that is shown only if the resource turns out to lose something."""
+        self._warnings_if_losing.append((key, text))
 
     def warn_of_skipped(self, warnings: Iterable[str]) -> None:
         """Adds warnings about settings that do not apply. All of these are shown, however many."""
@@ -82,6 +87,9 @@ class ImpactReport:
         impact = self.impact
         affected = self.affected()
         add_up(impact, list(affected.values()))
+        for key, text in self._warnings_if_losing:
+            if key in affected:
+                self.warn(text)
         if any(affected[key].dead_lettered_messages for key in affected.keys() & self.endangered):
             impact.may_delete_data = True
             self._warnings = self._warnings or {_ENDANGERED: None}

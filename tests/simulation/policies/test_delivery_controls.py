@@ -110,8 +110,26 @@ async def test_a_short_pause_counts_the_messages_that_expire_before_its_end(clus
     await asyncio.sleep(40)
     await queue.publish(b"new")
     now_ms = cluster.nodes[1].broker.router.wall_ms()
-    assert not (await impact_of_pause(cluster, paused_until_ms=now_ms + 10_000)).may_delete_data
-    assert (await impact_of_pause(cluster, paused_until_ms=now_ms + 30_000)).deleted_messages == 2
+    short = await impact_of_pause(cluster, paused_until_ms=now_ms + 10_000)
+    assert (short.may_delete_data, short.warnings) == (False, [])
+    longer = await impact_of_pause(cluster, paused_until_ms=now_ms + 30_000)
+    assert (longer.deleted_messages, len(longer.warnings)) == (2, 1)
+
+
+@with_api(nodes=1)
+async def test_a_protected_queue_can_be_paused_with_consent(cluster):
+    queue = await declared(cluster, message_ttl_ms=60_000)
+    await queue.publish(b"old")
+    await asyncio.sleep(40)
+    await set_policy(cluster, protected=True)
+    config = {"paused_until_ms": cluster.nodes[1].broker.router.wall_ms() + 30_000}
+    impact = await impact_of_pause(cluster, **config)
+    assert impact.may_delete_data
+    request = admin.AlterSubscriptionRequest(
+        topic="q", name="queue", config=config, consent=impact.consent
+    )
+    altered = await api_of(cluster).admin.alter_subscription(request, ANYONE)
+    assert altered.subscription.controls.paused
 
 
 @with_api(nodes=1)
