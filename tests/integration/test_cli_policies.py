@@ -67,6 +67,21 @@ async def test_a_policy_deletes_only_with_consent_and_shows_as_a_source(cluster)
     assert (await asyncio.to_thread(remove)).existed
 
 
+async def test_a_policy_protects_until_it_is_set_without_the_flag(cluster):
+    async def run(line):
+        return await quorumq(cluster, *shlex.split(line), "--namespace", "guarded")
+
+    await run("queue create jobs")
+    stored = await run("policy set guard --pattern ^j --protected")
+    assert stored.code == failures.OK, stored
+    refused = await run("queue delete jobs --yes")
+    assert refused.code != failures.OK
+    assert "protected by policy guard" in refused.err
+    await run("policy set guard --pattern ^j --length-max 9")
+    assert (await run("queue delete jobs --yes")).code == failures.OK
+    await run("policy delete guard")
+
+
 async def test_an_import_leaves_out_a_policy_that_deletes_unless_it_is_confirmed(cluster):
     await quorumq(cluster, "queue", "create", "jobs", "--namespace", "full")
     publish = ("exchange", "publish", "", "--routing-key", "jobs", "--namespace", "full")

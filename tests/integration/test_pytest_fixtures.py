@@ -56,9 +56,18 @@ def test_the_application_keeps_its_modules(quorumq_client):
 
 DEFINITIONS = """
 topics:
-  - {name: orders, partitions: 2}
+  - {name: orders, partitions: 2, protected: true}
 subscriptions:
   - {name: billing, topic: orders, kind: queue}
+queues:
+  - {name: own, storage: {protected: true}}
+  - {name: guarded}
+  - {name: limited}
+  - {name: manual}
+policies:
+  - {name: guard, pattern: guarded, priority: 2, settings: {protected: true}}
+  - {name: limit, pattern: limited, priority: 2, settings: {protected: true, length_max: 5}}
+  - {name: rest, pattern: limited, priority: 1, settings: {length_max: 1}}
 """
 
 DEFINED = """
@@ -72,6 +81,14 @@ def quorumq_definitions():
 def test_each_test_starts_with_the_definitions(attempt, quorumq_client):
     assert quorumq_client.send("orders", b"order", partition=1).offset == 0
     assert len(quorumq_client.pull("orders", "billing", wait_ms=30_000)) == 1
+
+@pytest.mark.parametrize("attempt", range(2))
+def test_protected_queues_start_empty_and_protected(attempt, quorumq_client):
+    if attempt == 0:  # This policy is not in the file, and must remain as well.
+        quorumq_client.policies.set_policy("manual", "manual", is_operator=True, protected=True)
+    for name in "own", "guarded", "limited", "manual":
+        assert quorumq_client.routing.get_queue(name).protected_by
+        assert [quorumq_client.send(name, b"job").offset for _ in range(2)] == [0, 1]
 """
 
 
@@ -110,7 +127,7 @@ async def test_an_unknown_option_is_named():
 async def test_definitions_are_applied_before_each_test(tmp_path, monkeypatch):
     monkeypatch.setenv("QUORUMQ_TLS", "true")  # meant for another cluster
     files = {"broker.yaml": DEFINITIONS, "test_it.py": DEFINED}
-    assert "2 passed" in run_suite(tmp_path, files, "-p", "quorumq.testing.fixtures")
+    assert "4 passed" in run_suite(tmp_path, files, "-p", "quorumq.testing.fixtures")
 
 
 @pytest.mark.longer

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Mapping
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -60,7 +61,7 @@ def quorumq_cluster(
     for node_id in cluster.running:
         cluster.resume(node_id)
     thread.run(cluster.start())
-    with _connect(cluster) as client:
+    with _connect(cluster) as client, _without_protecting_policies(client):
         _delete_everything(client)
     if quorumq_definitions is not None:
         apply_definitions(Path(quorumq_definitions), cluster.servers, cluster.client_environment)
@@ -82,7 +83,33 @@ def _connect(cluster: Cluster) -> blocking.BlockingClient:
         return blocking.connect(cluster.servers, **cluster.client_options)
 
 
+@contextmanager
+def _without_protecting_policies(client: blocking.BlockingClient) -> Iterator[None]:
+    """Lifts the protection of all policies, and then restores it, since policies outlast a test."""
+    policies = client.policies
+    protecting = [policy for policy in policies.list_policies() if policy.settings.protected]
+    try:
+        for policy in protecting:
+            lifted = deepcopy(policy)
+            lifted.settings.ClearField("protected")
+            # Neither step changes another setting, so the broker sees no loss and allows it.
+            if lifted.settings.ListFields():
+                policies.put_policy(lifted)
+            else:
+                policies.delete_policy(
+                    policy.name, namespace=policy.namespace, is_operator=policy.is_operator
+                )
+        yield
+    finally:
+        for policy in protecting:
+            policies.put_policy(policy)
+
+
 def _delete_everything(client: blocking.BlockingClient) -> None:
+    for topic in client.admin.list_topics():
+        if topic.config.protected:
+            with suppress(NotFound):
+                client.admin.alter_topic(topic.name, protected=False)
     routing = client.routing
     for queue in routing.list_queues():
         routing.delete_queue(queue.name, namespace=queue.namespace, force=True)
