@@ -5,8 +5,9 @@ stream by sending on a new number, and numbers only increase. Either side ends a
 `_CLOSED`.
 
 The messages of one iteration of the event loop share a frame (frames.py), which has the number 0
-and lists them with their lengths. Release 0.5 and earlier ignore that number. Each message
-therefore has its own frame until the other end has sent a list; both begin with an empty one.
+and lists them with their lengths. Release 0.5 and earlier ignore that number, and a node must still
+greet them to learn that they are too old (old_peers.py). Each message therefore has its own frame
+until the other end has sent a list; both begin with an empty one.
 
 The connection is always read. A stream sends only while it has credit, which starts at WINDOW_BYTES
 and is replenished as its reader consumes messages. A slow reader therefore blocks only its own

@@ -30,7 +30,6 @@ from node.store.metadata.topics.subscription_settings import (
 from quorumq.v1 import policies_pb2 as pb
 from quorumq.v1.queues_pb2 import QueueConfig
 
-_DELETING_FIELDS = ("message_ttl_ms", "idle_expiry_ms", "length_max", "length_bytes_max")
 _FOLDED_FIELDS = [name for name in QUEUE_FIELDS if name in QueueConfig.DESCRIPTOR.fields_by_name]
 
 
@@ -50,13 +49,6 @@ def merged_values(policy: pb.Policy | None, operator: pb.Policy | None) -> dict[
     fields = pb.PolicySettings.DESCRIPTOR.fields_by_name
     settings = combine({}, Matched(policy, operator), fields, own={})
     return {name: one.value for name, one in settings.items()}
-
-
-def lowers_limits(old: QueueConfig, new: QueueConfig) -> bool:
-    """Returns whether the new settings add or lower a limit that deletes messages."""
-    before = values_of(old, _DELETING_FIELDS)
-    after = values_of(new, _DELETING_FIELDS)
-    return any(name not in before or value < before[name] for name, value in after.items())
 
 
 def folded_settings(

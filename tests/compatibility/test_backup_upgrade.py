@@ -17,7 +17,7 @@ async def test_old_data_can_be_backed_up_once_all_nodes_are_upgraded(release, tm
     ):
         await client.admin.create_topic("load", partitions=3)
         await produce(client, "load", [b"%d" % number for number in range(50)])
-        with pytest.raises(FeatureNotEnabled, match="all nodes must run"):
+        with pytest.raises(FeatureNotEnabled):
             await create(client, tmp_path)
         assert not list(tmp_path.glob("backups/*"))
         await upgrade_all(cluster, client)

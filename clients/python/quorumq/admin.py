@@ -20,7 +20,7 @@ from quorumq.arguments import (
 )
 from quorumq.channel import MESSAGE_BYTES_MAX, Method, Q, R
 from quorumq.connection import Connection
-from quorumq.errors import AlreadyExists, FeatureNotEnabled, InvalidRequest, PermissionDenied
+from quorumq.errors import AlreadyExists, PermissionDenied
 from quorumq.merged_pages import merged_summary, merged_trace
 from quorumq.offsets import Start, start_position
 from quorumq.records import Record, record_of
@@ -667,9 +667,6 @@ class Admin(ServiceCalls):
             unsettled_in: Selects the unsettled records of this queue of the dead-letter topic.
             destination: A (topic, queue subscription) pair to use instead of the sources.
             kept_by: Selects the dead letters that stay in this queue subscription of the topic.
-
-        Raises:
-            FeatureNotEnabled: The node is too old for `reason` or `records`.
         """
         if records is not None and not records:
             raise ValueError("records is empty; pass None to select all dead letters")
@@ -702,12 +699,6 @@ class Admin(ServiceCalls):
     async def _start_redrive(self, request: pb.RedriveRequest) -> pb.Operation:
         try:
             return (await self._call(methods.REDRIVE, request)).operation
-        except InvalidRequest as error:
-            # An older node sees only the empty name beside the selection.
-            if request.selection.dead_letter_topic and error.message[:2] == "''":
-                text = "the node runs an older version that cannot redrive a selection"
-                raise FeatureNotEnabled(text) from None
-            raise
         except PermissionDenied as error:
             is_move = request.subscription or request.destination_topic
             if not (request.source_topic or request.dry_run or request.discard or is_move):

@@ -19,7 +19,7 @@ class BrokerClock:
         self._offset_ms = -inf
 
     def synchronize(self, sent_at_ms: int) -> None:
-        """Adopts the time of a message. Older nodes report it only in heartbeats, otherwise 0."""
+        """Adopts the time of a message. The heartbeats of MemoryBroker have none, which is 0."""
         if sent_at_ms:
             self._offset_ms = sent_at_ms - 1000 * self._monotonic()
 

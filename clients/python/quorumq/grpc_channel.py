@@ -68,8 +68,9 @@ _OPTIONS: tuple[tuple[str, int], ...] = (
 class GrpcChannel:
     """One connection to one `host:port`, made when first used and again when it broke.
 
-    With a pin, every call names its cluster so that a node of another cluster rejects it. Older
-    nodes ignore that header, so `ready` also asks each new connection for its cluster id.
+    With a pin, every call names its cluster so that a node of another cluster rejects it. `ready`
+    also asks each new connection for its cluster id, so that it can pass over a node that has
+    joined no cluster, and resolve a name again that has led to another cluster.
     """
 
     def __init__(self, endpoint: str, security: ChannelSecurity | None = None) -> None:

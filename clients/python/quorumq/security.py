@@ -195,9 +195,8 @@ class Security(ServiceCalls):
             quota.partitions_max = quota.stored_bytes_max = 0
         else:
             quota.produce_bytes_per_s = quota.consume_bytes_per_s = quota.connections_max = 0
-        left = await self._call(methods.SET_QUOTA, pb.SetQuotaRequest(quota=quota))
-        if left.quota.mqtt_sessions_max:  # Older nodes would refuse this field.
-            await self.set_quota(principal=principal, mqtt_sessions_max=0)
+            quota.mqtt_sessions_max = 0
+        await self._call(methods.SET_QUOTA, pb.SetQuotaRequest(quota=quota))
 
     async def list_quotas(self) -> list[pb.QuotaStatus]:
         """Returns the quotas of namespaces with their use, followed by those of principals."""

@@ -7,7 +7,6 @@ from node.store.metadata.topics.delivery_limits import DELIVERY_LIMIT_MAX
 from node.store.metadata.topics.queue_settings import queue_type
 from node.store.metadata.topics.recorded_arguments import (
     ARGUMENTS_BYTES_MAX,
-    before_stored_declarations,
     with_recorded,
 )
 
@@ -17,7 +16,6 @@ __all__ = [
     "REPLICATION_FACTOR_MAX",
     "SNS_TOPIC_ATTRIBUTES",
     "SNS_TOPIC_BYTES_MAX",
-    "before_stored_declarations",
     "queue_type",
     "with_recorded",
 ]

@@ -171,10 +171,8 @@ def show_consumers_of(**source: str) -> None:
     output = session.current_output()
     if output.form != "table":
         return
-    found = session.query_if_supported(
-        lambda client: client.admin.list_consumers(limit=TABLE_ROWS, **source)
-    )
-    if found and (found.consumers or found.unlisted_nodes):
+    found = session.run(lambda client: client.admin.list_consumers(limit=TABLE_ROWS, **source))
+    if found.consumers or found.unlisted_nodes:
         print()
         _show_consumers(output, found, title="Consumers")
 

@@ -14,7 +14,7 @@ from node.cli.framework.listings import contains_option, limited
 from node.cli.framework.namespaces import listed_namespace_option
 from node.cli.framework.numbers import Milliseconds, limit_option
 from node.cli.framework.output import as_dict, shown_name, shown_time
-from node.cli.framework.session import current_output, query_if_supported, run
+from node.cli.framework.session import current_output, run
 from quorumq.v1 import events_pb2 as pb
 
 _RECENT_EVENTS = 5
@@ -69,9 +69,7 @@ def show_events_of(**resource: str) -> None:
     """Adds the latest events of a resource to another command's tables."""
     if current_output().form != "table":
         return
-    found = query_if_supported(
-        lambda client: client.admin.list_events(limit=_RECENT_EVENTS, **resource)
-    )
+    found = run(lambda client: client.admin.list_events(limit=_RECENT_EVENTS, **resource))
     if found:
         print()
         current_output().messages(found, _COLUMNS, _row, title="Recent events")

@@ -10,23 +10,15 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from cluster import features
 from node.base.rpc import backup_methods as methods
 from node.store.metadata import kinds
 from node.v1 import backup_pb2 as pb
 from node.v1.catalog_pb2 import Topic
 from quorumq import Client
 from quorumq.channel import Method, Q, R
-from quorumq.errors import FeatureNotEnabled
 
 # The catalog is read one table at a time, in this order. Rows refer only to earlier tables.
 TABLES = tuple(kinds.BY_TABLE)
-# The machine version that introduced each of the later tables.
-_FIRST_VERSIONS = {
-    "objects": features.PROTOCOLS,
-    "exchanges": features.ROUTING,
-    "bindings": features.ROUTING,
-}
 _REFERRED_TO = ("topics", "subscriptions", "exchanges")  # Other tables refer to these by number.
 _READS_MAX = 3
 _TOPICS_PER_REQUEST = 2_000
@@ -71,12 +63,8 @@ class BackupCalls:
         self._admin = client.admin
 
     async def call(self, method: Method[Q, R], request: Q) -> R:
-        try:
-            # The service is internal, so the library has no public way to call it.
-            return await self._admin._call(method, request)
-        except FeatureNotEnabled as error:
-            error.message = f"all nodes must run a version with backups ({error.message})"
-            raise
+        # The service is internal, so the library has no public way to call it.
+        return await self._admin._call(method, request)
 
     async def steady_catalog(self, shared: SharedRows | None = None) -> ClusterCatalog:
         """Returns the whole catalog, although it may change while its tables are read.
@@ -110,8 +98,6 @@ class BackupCalls:
         shared_rows = pb.BackupCatalog()
         page = pb.ExportCatalogResponse()  # The latest page. Each also describes the cluster.
         for table in tables:
-            if page.machine_version < _FIRST_VERSIONS.get(table, 0):
-                continue  # Older nodes would refuse the name, and the cluster has no such rows.
             request = pb.ExportCatalogRequest(table=table, omits_shared=True)
             while True:
                 page = await self.call(methods.EXPORT_CATALOG, request)

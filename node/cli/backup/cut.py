@@ -33,7 +33,6 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import NamedTuple
 
-from cluster import features
 from cluster.tasks import TaskGroup
 from node.base.background.timing import every
 from node.base.rpc.fan_out import for_each
@@ -52,9 +51,8 @@ from node.v1.objects_pb2 import StoredObject
 from quorumq.errors import QuorumqError, TopicNotFound
 
 COPIES_AT_ONCE = 4
-# This many captures may wait to be copied. Before machine version 10, a node keeps only 16.
+# This many captures may wait to be copied.
 OPEN_CAPTURES_MAX = 500
-_OPEN_CAPTURES_MAX_BEFORE = 8
 _ROUNDS_MAX = 20
 # Until this round, only the partitions that have ever received letters are held.
 _HOLD_ALL_FROM_ROUND = 2
@@ -65,7 +63,7 @@ _FOLLOW_EVERY_S = 2.0
 _CATCH_UPS_MAX = 5
 _CAUGHT_UP_TOPICS = 500
 _NAMED_TOPICS_MAX = 10
-_SENDERS_AT_ONCE = 4  # Each needs a capture, of which an older node keeps only 16.
+_SENDERS_AT_ONCE = 4  # Each needs a capture.
 
 # For each queue that has given up records: its next dead-letter number, and how many wait.
 _Progress = dict[str, tuple[int, int]]
@@ -168,7 +166,7 @@ class ConsistentCut:
             outdated = self._collect_outdated(survey)
             if outdated or is_small_outdated or (is_hold_new and self.small.misses_transactions):
                 await self._hold_letters(survey)
-                await self._capture(outdated, survey.catalog.machine_version)
+                await self._capture(outdated)
                 await self.small.copy_changed("copying changes")
             elif await self.small.copy_new():
                 has_hold_lasted = await self._end_holds(survey.catalog)
@@ -228,7 +226,7 @@ class ConsistentCut:
             # After the hold, these could receive a part of a transaction.
             places = places_of(catalog.rows.topics)
             new = {place: t for place, t in places.items() if place not in self._epochs}
-            await self._capture(new, catalog.machine_version)
+            await self._capture(new)
             self._lost -= new.keys()  # They have been deleted.
         has_hold_lasted = not self._needs_commit_hold or await self._commits.end()
         await self._change_holds(pb.LETTER_HOLD_RELEASE)
@@ -300,7 +298,7 @@ class ConsistentCut:
             del catalog.rows.topics[:]
             catalog.rows.topics.extend(remaining)
 
-    async def _capture(self, places: dict[PartitionId, Topic], machine_version: int) -> None:
+    async def _capture(self, places: dict[PartitionId, Topic]) -> None:
         """Captures partitions again. If there are too many to keep open, the earlier ones are
         copied while letters wait."""
 
@@ -317,14 +315,12 @@ class ConsistentCut:
                 self._lost.remove(place)
                 self._since_commit_hold.add(place)
 
-        keeps_many_captures = machine_version >= features.MANY_CAPTURES
-        open_max = OPEN_CAPTURES_MAX if keeps_many_captures else _OPEN_CAPTURES_MAX_BEFORE
         waiting = list(places)
         while waiting:
-            part = waiting[-open_max:]
-            waiting = waiting[:-open_max]
+            part = waiting[-OPEN_CAPTURES_MAX:]
+            waiting = waiting[:-OPEN_CAPTURES_MAX]
             others = [place for place in self._open if place not in part]
-            await self._copy_open(others[: max(0, len(others) + len(part) - open_max)])
+            await self._copy_open(others[: max(0, len(others) + len(part) - OPEN_CAPTURES_MAX)])
             await for_each(part, capture, CALLS_AT_ONCE)
 
     async def _copy_open(self, places: list[PartitionId]) -> None:

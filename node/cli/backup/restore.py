@@ -14,7 +14,6 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from cluster import features
 from cluster.controller.model import number_of
 from node.base.rpc import backup_methods as methods
 from node.base.rpc.fan_out import for_each
@@ -131,8 +130,7 @@ class BackupRestore:
         # Once a topic is visible the users are in place, and may have been changed since.
         await self._import_rows(upload, pending, is_whole=not self.names and not is_started)
         await self._import_packs(upload, wanted_packs, target)
-        if target.machine_version >= features.ARRIVALS:
-            await self._estimate(pending, upload.hidden)
+        await self._estimate(pending, upload.hidden)
         await upload.reveal_packed()
         await for_each(pending, self._reveal, _AT_ONCE)
         self.restored_packed = len(upload.hidden)
@@ -255,7 +253,7 @@ class BackupRestore:
         for files, row in zip(self._files, self._catalog.topics, strict=True):
             if wanted and row.name not in wanted:
                 continue
-            self._rename(row, target)
+            rename_topic(row, self.names.get(row.name, row.name))
             existing_row = existing.pop(row.name, None)
             if existing_row is None:
                 self._choose_replication(row, target)
@@ -277,14 +275,6 @@ class BackupRestore:
         if not self.names and not is_started:
             is_started = await self._check_empty(target, list(existing.values()))
         return topics, is_started
-
-    def _rename(self, row: Topic, target: ClusterCatalog) -> None:
-        rename_topic(row, self.names.get(row.name, row.name))
-        if row.is_inert and target.machine_version < features.CONFINED_COPIES:
-            self.warnings.append(
-                f"not all nodes are upgraded, so {row.name} sends dead letters like the original,"
-                " and deny entries on the original do not cover it"
-            )
 
     async def _check_empty(self, target: ClusterCatalog, others: list[Topic]) -> bool:
         """Raises BackupFailed if the cluster has other topics, unless this restore has already

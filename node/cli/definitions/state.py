@@ -17,7 +17,7 @@ from node.protocols.definitions.virtual_hosts import list_hosts
 from node.store.metadata.routing.model import PREDECLARED
 from node.v1 import provisioning_pb2 as pb
 from quorumq import Client
-from quorumq.errors import FeatureNotEnabled, PermissionDenied
+from quorumq.errors import PermissionDenied
 from quorumq.v1.schedules_pb2 import CreateScheduleRequest, ScheduleInfo
 from quorumq.v1.security_pb2 import AclEntry, WhoAmIResponse
 
@@ -71,15 +71,11 @@ class ClusterState:
     async def load_resources(self, client: Client) -> None:
         """Reads the topics, subscriptions and queues."""
         request = pb.ListResourcesRequest(namespaces=self._namespaces)
-        try:
-            async for page in client.admin._pages(LIST_RESOURCES, request):
-                self.is_mirrored |= page.is_mirrored
-                for resource in page.resources:
-                    qualify_dead_letter_topic(resource, "default")
-                    self._add(s.section_of(s.resource_item(resource)), [resource])
-        except FeatureNotEnabled as error:
-            error.message = f"all nodes must run a version with definitions ({error.message})"
-            raise
+        async for page in client.admin._pages(LIST_RESOURCES, request):
+            self.is_mirrored |= page.is_mirrored
+            for resource in page.resources:
+                qualify_dead_letter_topic(resource, "default")
+                self._add(s.section_of(s.resource_item(resource)), [resource])
 
     def _add(self, section: s.Section, values: Iterable[Any]) -> None:
         for value in values:

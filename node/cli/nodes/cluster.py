@@ -220,7 +220,7 @@ def production_warnings(cluster: pb.GetClusterResponse) -> list[str]:
     for node in cluster.nodes:
         name = f"node {node.node_id}"
         if not node.HasField("exposure"):
-            warnings.append(f"{name} was not checked: it did not answer, or runs an older release")
+            warnings.append(f"{name} was not checked: it did not answer")
             continue
         warnings += [f"{name}: {shown(problem)}" for problem in node.exposure.problems]
         if not node.memory_limit_bytes:

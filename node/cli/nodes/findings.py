@@ -9,7 +9,6 @@ from node.api.admin.problems.cluster import cluster_problems
 from node.api.admin.problems.model import NOTICE, WARNING, problem
 from node.cli.framework.output import shown_name
 from quorumq import Client, QuorumqError
-from quorumq.errors import FeatureNotEnabled
 from quorumq.v1 import admin_pb2 as pb
 
 _PER_KIND_MAX = 10
@@ -28,8 +27,6 @@ async def of_resources(client: Client) -> list[pb.Problem]:
     for subject, fetch in (("mirrors", _of_mirrors), ("topics and queues", _of_topics)):
         try:
             found += await fetch(client)
-        except FeatureNotEnabled:  # The node has an earlier release.
-            continue
         except QuorumqError as error:
             summary = f"the state of {subject} is unknown: {error.message}"
             found.append(problem("unknown", WARNING, summary))

@@ -12,7 +12,6 @@ from node.cli.framework.output import shown_bytes
 from node.cli.framework.session import current_output
 from quorumq import Client, QuorumqError
 from quorumq.admin import PAGE_SIZE
-from quorumq.errors import FeatureNotEnabled
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.queues_pb2 import ListOrder
 
@@ -52,8 +51,6 @@ class ListFigures:
                 await self._load_some(client, names[first : first + PAGE_SIZE])
             totals = (await client.admin.get_statistics(max_items=1)).totals
             self._leaderless_partitions = totals.leaderless_partitions
-        except FeatureNotEnabled:
-            return  # The node has a release without statistics.
         except QuorumqError as error:
             failures.warn(f"the sizes are unknown: {error.message}")
 

@@ -165,8 +165,6 @@ def set_matching(rule: str, dry_run: bool, yes: bool, **named: Any) -> None:
         dry_run=dry_run,
         yes=yes,
     )
-    if not response.policy.matching:
-        raise failures.CommandFailed("FEATURE_NOT_ENABLED", "upgrade all nodes first")
     _conclude(response, current_output(), dry_run=dry_run)
 
 

@@ -2,8 +2,8 @@
 
 Each of those nodes gets one heartbeat per second, which lists the sessions with the silence of
 their consumers. A session that it covers runs no code of its own. Any other session *falls back*
-to contacting its leaders itself: while a leader is unknown, unreachable or of an earlier release,
-or has not confirmed the session.
+to contacting its leaders itself: while a leader is unknown or unreachable, or has not confirmed the
+session.
 """
 
 from __future__ import annotations

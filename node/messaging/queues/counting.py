@@ -123,7 +123,7 @@ class QueueCounter:
                 response = await self.router.ask_node(node_id, _IDLE_COUNTS, request, deadline)
                 if not self.router.reaches(node_id):
                     return
-                if response is None:  # The node may run an earlier release.
+                if response is None:  # It has not answered, so each queue is asked alone.
                     not_idle = dict.fromkeys(range(len(partitions)), QueueInfo())
                     response = IdleCountsResponse(counts=not_idle)
                 for position, info in response.counts.items():

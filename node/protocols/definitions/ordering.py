@@ -77,7 +77,7 @@ def planned_call(request: Message, *, creates: bool = False) -> PlannedCall:
 
 
 async def preview(routing: Routing, calls: Iterable[PlannedCall]) -> PreviewCallsResponse:
-    """Raises FeatureNotEnabled if the node belongs to an earlier release."""
+    """Raises FeatureNotEnabled if a call has a setting that needs a newer release."""
     return await routing._call(PREVIEW_CALLS, PreviewCallsRequest(calls=calls))
 
 

@@ -12,7 +12,6 @@ from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain, groupby
-from typing import Any
 
 from node.api.exchanges import sns_bindings
 from node.api.policy_rules import (
@@ -35,7 +34,7 @@ from node.protocols.definitions.planner import (
     put,
 )
 from node.protocols.definitions.settings import IsSelected, Settings, merged
-from quorumq import errors, methods
+from quorumq import methods
 from quorumq.policies import Policies
 from quorumq.routing import Routing
 from quorumq.v1 import policies_pb2
@@ -83,7 +82,7 @@ class PolicyKind(Kind[Policy]):
 
     async def change(self, current: Policy | None, wanted: Policy) -> Change | None:
         async def check() -> Loss | None:
-            return loss_of((await self.store(wanted, validate_only=True)).impact)
+            return loss_of((await self.policies.put_policy(wanted, validate_only=True)).impact)
 
         if current is not None:
             current.ClearField("earlier_ttls")  # The broker maintains this field itself.
@@ -107,17 +106,9 @@ class PolicyKind(Kind[Policy]):
         return put(current, wanted, partial(self.send, request), requests=[request])
 
     async def send(self, request: policies_pb2.SetPolicyRequest) -> policies_pb2.SetPolicyResponse:
-        return await self.store(
+        return await self.policies.put_policy(
             request.policy, allow_data_loss=request.allow_data_loss, consent=request.consent
         )
-
-    async def store(self, policy: Policy, **how: Any) -> policies_pb2.SetPolicyResponse:
-        try:
-            return await self.policies.put_policy(policy, **how)
-        except errors.FeatureNotEnabled:  # An older node refuses a field that it does not know.
-            plain = deepcopy(policy)
-            plain.ClearField("matching")
-            return await self.policies.put_policy(plain, **how)
 
     def removal(self, value: Policy) -> Change:
         request = policies_pb2.DeletePolicyRequest(

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Hashable
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 
 from node.base.rpc.provisioning_methods import COMPARE_PASSWORD
 from node.protocols.definitions.planner import Change, Kind, put
 from node.v1.provisioning_pb2 import ComparePasswordRequest
-from quorumq.errors import FeatureNotEnabled
 from quorumq.security import Security
 from quorumq.v1.security_pb2 import CreateUserRequest
 
@@ -37,7 +35,6 @@ class UserKind(Kind[User]):
 
     def __init__(self, security: Security) -> None:
         self._security = security
-        self.ignored_hashes: set[str] = set()  # the users whose hash an older node has not stored
 
     def key(self, value: User) -> Hashable:
         return value.name
@@ -73,8 +70,4 @@ class UserKind(Kind[User]):
         )
 
     async def _import_hash(self, user: User) -> None:
-        with suppress(FeatureNotEnabled):
-            stored = await self._security.alter_user(user.name, password_hash=user.password_hash)
-            if stored.has_password:
-                return
-        self.ignored_hashes.add(user.name)
+        await self._security.alter_user(user.name, password_hash=user.password_hash)

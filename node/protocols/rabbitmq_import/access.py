@@ -56,7 +56,7 @@ def patterns_of(expression: str) -> list[str] | None:
             name = match["name"].replace("\\", "")
             if escape(name) != name:  # The broker stores such a name in another spelling.
                 return None
-            # Without a dot, escaping does not affect a prefix, and older nodes know only `*`.
+            # Without a dot, escaping does not affect a prefix, so `*` suffices.
             wildcard = "**" if "." in name else "*"
             patterns.append(name if match["end"] == "$" else name + wildcard)
         elif branch not in ("", "^$"):  # These two grant nothing.

@@ -13,9 +13,7 @@ from dataclasses import KW_ONLY, dataclass, field, replace
 from typing import Protocol
 
 from node.api.exchanges import sns_bindings
-from node.api.names import is_given_prefix
 from node.base.rpc.paging import PAGE_SIZE_MAX
-from node.base.rpc.provisioning_methods import CHECK_CALLS
 from node.base.work.pace import paced
 from node.base.work.steps import slices
 from node.protocols.amqp.vhosts import namespace_of, vhost_of
@@ -44,7 +42,6 @@ from node.protocols.rabbitmq_import.report import (
 )
 from node.protocols.rabbitmq_import.storing_hosts import HostImporter
 from node.protocols.rabbitmq_import.storing_policies import PolicyImporter
-from node.v1.provisioning_pb2 import CheckCallsRequest, PlannedCall
 from quorumq import errors
 from quorumq.policies import Policies
 from quorumq.routing import Routing
@@ -52,7 +49,7 @@ from quorumq.security import Security
 from quorumq.v1.policies_pb2 import PolicyImpact
 from quorumq.v1.queues_pb2 import QueueInfo
 from quorumq.v1.routing_pb2 import ExchangeInfo
-from quorumq.v1.security_pb2 import AclAction, AclEntry, GrantAccessRequest
+from quorumq.v1.security_pb2 import AclAction, AclEntry
 
 _ADVICE: dict[type[errors.QuorumqError], str] = {
     errors.AlreadyExists: "Delete it and import again, or keep it as it is.",
@@ -102,8 +99,7 @@ class TopologyImporter:
             shown=self.shown,
         )
         try:
-            await self._refuse_during_upgrade()
-            hosts = HostImporter(self.client.routing, self.plan, self.report, self._planner)
+            hosts = HostImporter(self.client.routing, self.plan, self._planner)
             await hosts.store_before_queues()
             if planner is None and self._needs_rehearsal():
                 self._planner.follow(await self._rehearse())
@@ -138,23 +134,6 @@ class TopologyImporter:
                     Schedule() if self.is_dry_run else planner.schedule, left_out=left_out
                 )
             left_out = left_out | refused
-
-    async def _refuse_during_upgrade(self) -> None:
-        """Raises FeatureNotEnabled if the plan grants a prefix like `orders.**` while older nodes
-        lack those. A user would otherwise lose its rights and get no new ones."""
-        entries = (entry for one in self.plan.permissions.values() for entry in one.entries)
-        dotted = next((entry for entry in entries if is_given_prefix(entry.topic)), None)
-        if dotted is None:
-            return
-        grant = PlannedCall(grant_access=GrantAccessRequest(entries=[dotted]))
-        try:
-            await self.client.security._call(CHECK_CALLS, CheckCallsRequest(calls=[grant]))
-        except errors.FeatureNotEnabled as error:
-            error.message = (
-                f"nothing was changed, because the right of {dotted.principal} on {dotted.topic}"
-                f" needs all nodes to be upgraded ({error.message})"
-            )
-            raise
 
     async def _import_topology(self) -> None:
         routing = self.client.routing
@@ -246,10 +225,6 @@ class TopologyImporter:
         users = self.plan.users
         wanted = [(Item(*item), User(item.name, password_hash=hashed)) for item, hashed in users]
         await self._planner.converge(kind, current, wanted)
-        for item, _ in users:
-            if item.name in kind.ignored_hashes:
-                problem = "The password is not imported, because a node runs an older version."
-                self.report.note(item, problem, "Upgrade all nodes and import again.")
         imported = (item.name for item, _ in self._planner.changes if item.kind == "user")
         return {*current, *imported}
 

@@ -1,19 +1,18 @@
 """Lets the planner compare and declare the queues of an import.
 
-It sends DeclareQueue, as a client does. Unlike PutResource, that works during an upgrade and on
-nodes of earlier releases, and lets the name TOPIC::SUBSCRIPTION stand for an existing subscription.
+It sends DeclareQueue, as a client does. Unlike PutResource, that lets the name TOPIC::SUBSCRIPTION
+stand for an existing subscription.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Hashable
-from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
 
-from node.api.policy_rules import lowers_limits, refuse_other_config
-from node.api.queues.arguments import before_stored_declarations, with_recorded
+from node.api.policy_rules import refuse_other_config
+from node.api.queues.arguments import with_recorded
 from node.base.rpc.errors import RequestRefused
 from node.protocols.amqp.arguments import InvalidArgument, declared_arguments, queue_config
 from node.protocols.amqp.vhosts import vhost_of
@@ -38,7 +37,6 @@ from node.protocols.rabbitmq_import.report import (
     ImportItem,
     ImportReport,
 )
-from quorumq import errors
 from quorumq.routing import Routing
 from quorumq.v1.queues_pb2 import DeclareQueueRequest, QueueConfig, QueueInfo
 
@@ -98,41 +96,25 @@ class DeclaredQueues(Kind[QueueInfo]):
             raise fixed_setting(field, current.config, wanted.config) from None
         current.policy.ClearField("priority_max")  # Nor can it state the priorities of JMS.
         if wanted.HasField("policy") and wanted.policy != current.policy:
-            return Change(
-                "updated", declare, partial(self._risk, current, request), requests=[request]
-            )
+            return Change("updated", declare, partial(self._risk, request), requests=[request])
         recorded = with_recorded(current.config, wanted.config, replaces=True)
         is_same = declared_arguments(recorded) == declared_arguments(current.config)
         return None if is_same else Change("updated", declare, requests=[request])
 
     async def _declare(self, wanted: QueueInfo, request: DeclareQueueRequest) -> None:
-        declare = partial(
-            self.routing.declare_queue,
+        declared = await self.routing.declare_queue(
             wanted.name,
             namespace=wanted.namespace,
+            config=wanted.config,
             policy=wanted.policy if wanted.HasField("policy") else None,
             prefers_shared=True,
             allow_data_loss=request.allow_data_loss,
             consent=request.consent,
         )
-        try:
-            stored = (await declare(config=wanted.config)).queue.config
-        except errors.FeatureNotEnabled:  # The node belongs to an earlier release.
-            older = before_stored_declarations(wanted.config)
-            older.ClearField("dead_letter_strategy")
-            stored = (await declare(config=older)).queue.config
-        if declared_arguments(stored) != declared_arguments(wanted.config):
+        if declared_arguments(declared.queue.config) != declared_arguments(wanted.config):
             item = ImportItem("queue", vhost_of(wanted.namespace), wanted.name)
             advice = "If a node runs an older version, upgrade it and import again."
             self.report.note(item, "Its arguments do not read back as given.", advice)
 
-    async def _risk(self, current: QueueInfo, request: DeclareQueueRequest) -> Loss | None:
-        """A node of an earlier release has no preview, so any lower limit counts as a risk."""
-        with suppress(errors.FeatureNotEnabled):
-            return loss_of((await preview(self.routing, [planned_call(request)])).impact)
-        if not lowers_limits(current.policy, request.policy):
-            return None
-        queue = await self.routing.get_queue(current.name, namespace=current.namespace)
-        if not (held := queue.ready_messages + queue.delayed_messages):
-            return None
-        return Loss(f"gets lower limits, which may delete some of its {held:,} messages")
+    async def _risk(self, request: DeclareQueueRequest) -> Loss | None:
+        return loss_of((await preview(self.routing, [planned_call(request)])).impact)

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator
-from contextlib import contextmanager
+from collections.abc import Hashable
 from dataclasses import dataclass
 
 from node.api.virtual_host_rules import changed_host
@@ -16,11 +15,7 @@ from node.protocols.definitions.virtual_hosts import VirtualHostKind, list_hosts
 from node.protocols.rabbitmq_import.plan import (
     ImportPlan,
 )
-from node.protocols.rabbitmq_import.report import (
-    ImportReport,
-)
 from node.v1.virtual_hosts_pb2 import VirtualHost
-from quorumq import errors
 from quorumq.admin import ServiceCalls
 
 
@@ -28,7 +23,6 @@ from quorumq.admin import ServiceCalls
 class HostImporter:
     _calls: ServiceCalls
     _plan: ImportPlan
-    _report: ImportReport
     _planner: Planner
 
     def __post_init__(self) -> None:
@@ -39,19 +33,17 @@ class HostImporter:
     async def store_before_queues(self) -> None:
         if not self._plan.virtual_hosts:
             return
-        with self._skipped_during_upgrade():
-            self._current = self._kind.by_key(await list_hosts(self._calls))
-            due = []
-            for item, host in await self._wanted():
-                if lowers_queue_limit(self._current.get(host.namespace), host):
-                    self._postponed.append((item, host))
-                else:
-                    due.append((item, host))
-            await self._planner.converge(self._kind, self._current, due)
+        self._current = self._kind.by_key(await list_hosts(self._calls))
+        due = []
+        for item, host in await self._wanted():
+            if lowers_queue_limit(self._current.get(host.namespace), host):
+                self._postponed.append((item, host))
+            else:
+                due.append((item, host))
+        await self._planner.converge(self._kind, self._current, due)
 
     async def store_after_queues(self) -> None:
-        with self._skipped_during_upgrade():
-            await self._planner.converge(self._kind, self._current, self._postponed)
+        await self._planner.converge(self._kind, self._current, self._postponed)
 
     async def _wanted(self) -> list[tuple[Item, VirtualHost]]:
         """Leaves out a host of which the file has only the name, if it exists by being in use."""
@@ -69,13 +61,3 @@ class HostImporter:
                 continue
             wanted.append((Item("virtual host", "", vhost), host))
         return wanted
-
-    @contextmanager
-    def _skipped_during_upgrade(self) -> Iterator[None]:
-        try:
-            yield
-        except errors.FeatureNotEnabled:
-            self._postponed = []
-            for vhost, change in self._plan.virtual_hosts.items():
-                if change.fields:
-                    self._report.omits_settings(vhost, "a node runs an older version")

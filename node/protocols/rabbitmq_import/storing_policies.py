@@ -11,7 +11,6 @@ matches. A queue's *own policy* is a set of values that is stored with that queu
 from __future__ import annotations
 
 from collections import defaultdict
-from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, replace
 
@@ -55,8 +54,7 @@ class PolicyImporter:
         """Stores or folds each policy. It must run before the `with_folded_*` methods."""
         existing = {}
         if self._plan.policies:
-            with suppress(errors.FeatureNotEnabled):
-                existing = self._kind.by_key(await self._policies.list_policies())
+            existing = self._kind.by_key(await self._policies.list_policies())
         for stated in self._plan.policies:
             await pause_if_due()
             current = existing.get(self._kind.key(stated.policy))
@@ -146,7 +144,7 @@ class PolicyImporter:
         item = planned.item
         policy = planned.policy
         if current is not None and changes_only_matching(current, policy):
-            checked = await self._kind.store(policy, validate_only=True)
+            checked = await self._policies.put_policy(policy, validate_only=True)
             if checked.impact.may_delete_data:
                 loss = described_loss(checked.impact, is_conditional=True)
                 problem = f"It keeps its rule for queue types, because the change {loss}."

@@ -37,7 +37,7 @@ async def claim_move_space(cluster: Cluster, topic: Topic, host: CatalogGroup) -
     willing: list[int] = []
     refusals: list[str] = []
     for node_id in filter(cluster.is_alive, node_ids):
-        # A node of an earlier release does not answer, and tries the copy in any case.
+        # A node that does not answer tries the copy in any case.
         response = await cluster.calls.try_ask(node_id, _CLAIM, request, _TIMEOUT_S)
         response = response or MoveSpaceResponse()
         request.size_bytes = request.size_bytes or response.size_bytes

@@ -13,7 +13,6 @@ from node.protocols.amqp import methods as m
 from node.protocols.amqp.properties import BasicProperty, join_properties
 from node.protocols.amqp.tables import EpochSeconds
 from node.protocols.http.adapter import HttpAdapter
-from node.store.metadata.topics.recorded_arguments import before_stored_declarations
 from quorumq.errors import AlreadyExists, InvalidRequest
 from quorumq.v1.queues_pb2 import DEAD_LETTER_STRATEGY_AT_LEAST_ONCE, QueueConfig
 from tests.conformance.delivery_backends import ClusterBackend
@@ -111,7 +110,11 @@ def omit_arguments(patch):
 
     def older_queue(self, key, name, spec, call, **options):
         older = deepcopy(spec.subscription_config)
-        older.declared.CopyFrom(before_stored_declarations(spec.config))
+        older.declared.CopyFrom(spec.config)
+        older.declared.ClearField("arguments_json")
+        older.declared.ClearField("arguments_added_later")
+        older.declared.ClearField("default_delivery_limit")
+        older.declared.ClearField("high_priority_from")
         spec = replace(spec, subscription_config=older)
         return declare_queue(self, key, name, spec, call, **options)
 

@@ -105,7 +105,7 @@ async def test_a_heartbeat_at_the_last_moment_counts(cluster, connect):
     tiered(
         [
             (kind, trouble)
-            for trouble in ("earlier release", "blocked to it", "blocked from it", "restart")
+            for trouble in ("no answer", "blocked to it", "blocked from it", "restart")
             for kind in ("queue", "stream")
         ],
         quick=0,
@@ -120,7 +120,7 @@ async def test_only_a_live_consumer_outlasts_trouble_with_the_leader(
     await asyncio.sleep(3)
     leader = leading_node(cluster)
     match trouble:
-        case "earlier release":
+        case "no answer":
             del leader.broker.cluster.calls._served[NODE_HEARTBEAT.name]
         case "blocked to it":
             cluster.network.block(consumer.node_id, leader.node_id)

@@ -99,7 +99,7 @@ async def test_refusals_are_summed_over_the_nodes_that_answer_and_are_logged_rar
     await asyncio.sleep(60)
     await caller.publish("amq.fanout", value=LARGE)
     assert "(3 so far on this node): RECORD_TOO_LARGE" in caplog.text
-    # This is how a node of an earlier release answers.
+    # A node that does not answer leaves the counts of the others.
     del cluster.nodes[3].broker.cluster.calls._served["queue.refused"]
     assert (await described(caller, "picky")).refused_messages == 4
     await caller.call("delete_queue", pb.DeleteQueueRequest, name="picky")

@@ -1,7 +1,6 @@
 """Checks that a follower fetches only what it has missed, and frees what others have trimmed."""
 
 import asyncio
-from dataclasses import replace
 from itertools import count
 from random import Random
 
@@ -43,11 +42,9 @@ class Streams:
 
     def __init__(self):
         self.data = b""
-        self.stalls = self.ignores_holdings = False
+        self.stalls = False
 
     async def serve(self, serve, server, group, request, **options):
-        if self.ignores_holdings:
-            request = replace(request, holdings=b"")
         async for chunk in serve(server, group, request, **options):
             self.data += b"".join(entry.data for entry in chunk.entries)
             self.data += b"".join(data for _, data in chunk.segments)
@@ -150,12 +147,9 @@ async def test_a_difference_replaces_state_in_separate_pages(cluster, *, streams
     assert (streams.data.count(b"<new>"), streams.data.count(b"<kept>")) == (12, 0)
 
 
-@pytest.mark.parametrize("cause", ["size", pytest.param("earlier release", marks=exhaustive)])
 @with_api(host=NO_TAIL)
-async def test_a_complete_copy_takes_its_place(cluster, *, streams, monkeypatch, cause):
-    if cause == "size":
-        monkeypatch.setattr(differences, "LAST_BATCH_BYTES_MAX", 1_000)
-    streams.ignores_holdings = cause != "size"
+async def test_a_complete_copy_takes_its_place(cluster, *, streams, monkeypatch):
+    monkeypatch.setattr(differences, "LAST_BATCH_BYTES_MAX", 1_000)
     expected = await miss_changes(cluster)
     cluster.nodes[3].start()
     await check_follower(cluster, expected)

@@ -173,8 +173,6 @@ async function listUnsettled(dead_letter_topic, signal) {
   do {
     const request = { dead_letter_topic, page_token, list_letters: true };
     const page = await admin("SummarizeDeadLetters", request, signal);
-    // A node of an earlier release counts dead letters without listing them.
-    if (page.letters.length < sum(page.groups.map((it) => it.record_count))) break;
     for (const it of page.letters) letters.set(positionText(it), it);
     for (const it of page.scanned) if (!it.error) ends.set(it.partition, it.end_offset);
     page_token = page.next_page_token;

@@ -148,8 +148,7 @@ class SuspectIsolation:
             self._stalled_since_ms = 0
 
     def _free_consumers(self) -> list[AttachedConsumer]:
-        # Unpooled consumers qualify whenever they hold nothing. A pull has a session of its own,
-        # and a node of an earlier release cannot confirm an isolation.
+        # Unpooled consumers qualify whenever they hold nothing. A pull has a session of its own.
         held_by = self._queue.held_by
         ready = [
             consumer

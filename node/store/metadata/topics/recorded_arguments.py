@@ -32,16 +32,6 @@ def check_arguments(text: str, bytes_max: int = ARGUMENTS_BYTES_MAX) -> None:
         raise bad_config(field, "must be a JSON object")
 
 
-def before_stored_declarations(config: QueueConfig) -> QueueConfig:
-    """Returns the settings without those that need `features.STORED_DECLARATIONS`."""
-    older = deepcopy(config)
-    older.ClearField("arguments_json")
-    older.ClearField("arguments_added_later")
-    older.ClearField("default_delivery_limit")
-    older.ClearField("high_priority_from")
-    return older
-
-
 def has_original_arguments(config: QueueConfig) -> bool:
     return config.HasField("arguments_json") and not config.arguments_added_later
 
