@@ -8,3 +8,13 @@ lint:
 breaking:
   use:
     - FILE
+    - FIELD_NO_DELETE_UNLESS_NUMBER_RESERVED
+  # No application has code generated from the internal protos. They may lose what neither a
+  # supported release nor stored data uses, as long as a field's number is never used again.
+  ignore_only:
+    FIELD_NO_DELETE:
+      - cluster
+      - node
+    MESSAGE_NO_DELETE:
+      - cluster
+      - node
