@@ -1,0 +1,143 @@
+"""Code for nodes of an earlier release goes when no supported release needs it any more.
+
+Such a fallback reacts to an error or to a missing field, and names no version that
+test_version_gates.py could find. It is therefore listed here. When `SERVED_VERSION_MIN` rises, a
+test names the fallbacks to delete. A place is a file and a name that occurs in it.
+"""
+
+import ast
+import re
+from functools import cache
+
+import pytest
+
+from cluster import features
+from tests.tidy.source import product_sources, snippet, within
+
+# Each place has the first machine version whose nodes do not need it.
+FALLBACKS = {
+    "cluster/admission.py:_is_another_process": 29,
+    "node/api/access/authors.py:author_of": 29,
+    "node/api/topics/group_deletion.py:_attempt": 29,
+    "node/cli/framework/impacts.py:confirm_alteration": 29,
+    "node/cli/framework/impacts.py:show_dry_run": 29,
+    "node/cli/framework/session.py:query_if_supported": 29,
+    "node/cli/nodes/disk_space.py:warn_of_held_space": 29,
+    "node/cli/resources/topics.py:_impact_on_old_node": 29,
+    "node/messaging/policies/impact.py:knows_own_settings": 29,
+    "node/messaging/policies/route_changes.py:_destinations": 29,
+    "node/protocols/definitions/topology.py:_completed": 29,
+    "cluster/divergence.py:check_catch_up": 30,
+    "node/api/auth/older_logins.py:OlderNodes": 30,
+    "node/cli/definitions/contents.py:deletion_impact": 30,
+    "node/cli/definitions/kinds.py:_own_risks": 30,
+    "node/cli/framework/impacts.py:confirm_removal": 30,
+    "node/cli/framework/impacts.py:confirm_seeks": 30,
+    "node/cli/messages/read.py:_key_hash": 30,
+    "node/cli/nodes/findings.py:of_cluster": 30,
+    "node/messaging/policies/impact.py:stranded_messages": 30,
+    "node/protocols/definitions/ordering.py:has_met_old_node": 30,
+    "node/protocols/definitions/ordering.py:schedule_changes": 30,
+    "node/protocols/rabbitmq_import/storing_policies.py:_CANNOT_STORE": 30,
+    "node/protocols/rabbitmq_import/storing_policies.py:_store_or_fold": 30,
+}
+
+# These places see the same errors for other reasons, such as a feature that a topic lacks or
+# a peer that is still starting.
+NOT_FALLBACKS = {
+    "clients/python/quorumq/errors.py:FeatureNotEnabled",
+    "clients/python/quorumq/requests.py:_ask",
+    "node/api/admin/scans.py:_UNAVAILABLE",
+    "node/api/auth/login_copies.py:after",
+    "node/api/mirrors/queue_sink.py:_BAD_CONTENT",
+    "node/api/provisioning/trial.py:check",
+    "node/cli/messages/consume.py:_handle",
+    "node/log/produce/batcher.py:_BAD_CONTENT",
+    "node/messaging/routing/refusals.py:_BY_SETTINGS",
+    "node/partition/commands/base.py:Reason",
+    "node/store/metadata/partition_router.py:ask",
+}
+
+# The last of these is a function that suppresses the error for its callers.
+_SIGNS = ("FeatureNotEnabled", "FEATURE_NOT_ENABLED", "UNIMPLEMENTED", "query_if_supported")
+
+
+def reacting_names(item, owner=None, is_in_function=False):
+    """Yields the outermost function, or else the class or constant, around each reaction."""
+    match item:
+        case ast.Raise() | ast.Dict():  # A dict translates errors for a protocol.
+            return
+        case ast.Call(args=[ast.Constant() | ast.Attribute(), *_]) if _is_refusal(item):
+            return
+        case ast.Name(id=word) | ast.Attribute(attr=word) | ast.Constant(value=word) if (
+            word in _SIGNS
+        ):
+            yield owner
+        case ast.Assign(targets=[target]) | ast.AnnAssign(target=target) if owner is None:
+            owner = ast.unparse(target)
+        case ast.ClassDef(name=name) if not is_in_function:
+            owner = name
+        case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name) if not is_in_function:
+            owner, is_in_function = name, True
+    for child in ast.iter_child_nodes(item):
+        yield from reacting_names(child, owner, is_in_function)
+
+
+def _is_refusal(call):
+    return ast.unparse(call.func).endswith(("Refused", "Failed"))
+
+
+@cache
+def reactions():
+    return {
+        f"{source.path}:{name}"
+        for source in product_sources()
+        if within(source.module, ("cluster", "node", "quorumq"))
+        and any(sign in source.text for sign in _SIGNS)
+        for name in reacting_names(source.tree)
+    }
+
+
+def expired(served_version):
+    return sorted(place for place, version in FALLBACKS.items() if version <= served_version)
+
+
+def test_a_supported_release_needs_each_fallback():
+    assert expired(features.SERVED_VERSION_MIN) == [], "delete these fallbacks"
+
+
+def test_each_fallback_ends_with_a_version_that_exists():
+    assert expired(features.MACHINE_VERSION) == sorted(FALLBACKS)
+
+
+def test_each_reaction_to_a_missing_feature_is_listed():
+    unlisted = reactions() - FALLBACKS.keys() - NOT_FALLBACKS
+    assert sorted(unlisted) == [], "add these to FALLBACKS or NOT_FALLBACKS"
+
+
+def test_each_listed_place_exists():
+    texts = {source.path: source.text for source in product_sources()}
+    gone = sorted(NOT_FALLBACKS - reactions())
+    for place in FALLBACKS:
+        path, name = place.split(":")
+        if not re.search(rf"\b{name}\b", texts.get(path, "")):
+            gone.append(place)
+    assert gone == []
+
+
+@pytest.mark.parametrize(
+    ("text", "names"),
+    [
+        ("def f():\n try: g()\n except (OSError, errors.FeatureNotEnabled): pass", ["f"]),
+        ("class C:\n def f(self):\n  with suppress(FeatureNotEnabled): g()", ["f"]),
+        ("def f(error): return error.code == 'UNIMPLEMENTED'", ["f"]),
+        ("def f(error): return error.code() is StatusCode.UNIMPLEMENTED", ["f"]),
+        ("def f(): return query_if_supported(g)", ["f"]),
+        ("_IGNORED = ('NO_LEADER', 'FEATURE_NOT_ENABLED')", ["_IGNORED"]),
+        ("def f(): raise FeatureNotEnabled('no')", []),
+        ("def f(): return RequestRefused('FEATURE_NOT_ENABLED', 'no')", []),
+        ("_STATUS = {'UNIMPLEMENTED': 400}", []),
+    ],
+)
+def test_the_check_recognizes_a_reaction(text, names):
+    assert list(reacting_names(snippet(text).tree)) == names
