@@ -13,7 +13,7 @@ from quorumq.v1 import admin_pb2 as admin
 from tests.simulation.amqp10.client import Ended
 from tests.simulation.matrix import creators
 from tests.simulation.matrix.clients import with_every_client
-from tests.simulation.matrix.receivers import Native, OpenWire, Stomp
+from tests.simulation.matrix.receivers import Native
 from tests.simulation.openwire.client import Thrown
 from tests.simulation.policies.consumers import KINDS, Exclusive, Refused
 from tests.simulation.policies.harness import delete_policy, impact_of, set_policy
@@ -140,14 +140,7 @@ async def redrive_into_a_full_queue(cell):
     if not await cell.applies("length_max", 1, **TO_DEAD):
         assert await cell.drain() == texts
         return
-    if issubclass(cell.kind.receiver, Stomp | OpenWire):
-        await set_policy(cell.cluster, "job", length_max=2)
-        await cell.redrive()
-        assert await cell.drain() == texts[1:3]
-        excess = await Native(cell.clients, creators.Queue("", "ActiveMQ.DLQ")).drain()
-        assert excess == [texts[3], texts[0]]
-        return
-    # Without a place for dead letters, the queue would discard what exceeds its limit.
+    # The queue would discard or dead-letter what exceeds its limit.
     for limit in ({"length_max": 2}, {"length_bytes_max": 3_900}):
         await set_policy(cell.cluster, "job", **limit)
         assert (await cell.redrive()).error.message
