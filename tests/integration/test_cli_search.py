@@ -28,7 +28,9 @@ async def client(single_node):
 @pytest.fixture
 def rows(single_node):
     async def rows_of(*arguments):
-        return (await quorumq(single_node, "-o", "json", *arguments)).json
+        ended = await quorumq(single_node, "-o", "json", *arguments)
+        assert "Traceback" not in ended.err
+        return ended.json
 
     return rows_of
 

@@ -35,7 +35,7 @@ class LoopThread:
         # ever. A signal handler may come in between.
         self._lock = threading.RLock()
         self.loop = asyncio.new_event_loop()
-        self.loop.set_exception_handler(_report_error)
+        self.loop.set_exception_handler(report_error)
         self._thread = threading.Thread(target=self.loop.run_forever, name="quorumq", daemon=True)
         self._thread.start()
 
@@ -115,7 +115,7 @@ class LoopThread:
         self.loop.close()
 
 
-def _report_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+def report_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
     # All loops of a process share gRPC's poller. When a call that another loop cancelled completes
     # after that loop has closed, the poller raises here, although nothing awaits the call.
     is_poller = "PollerCompletionQueue" in context["message"]

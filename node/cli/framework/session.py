@@ -19,6 +19,7 @@ from node.cli.framework.output import Output, shown_name
 from node.cli.framework.target import ClusterTarget, resolve, with_flags
 from quorumq import Client
 from quorumq.errors import ACCESS_ERRORS, FeatureNotEnabled, QuorumqError, TlsMismatch, Unavailable
+from quorumq.loop_thread import report_error
 
 T = TypeVar("T")
 
@@ -61,6 +62,8 @@ def run(
     settings = current_settings()
 
     async def connected(target: ClusterTarget) -> T:
+        # A command may run several loops in turn, and a stream of the last one can end in this one.
+        asyncio.get_running_loop().set_exception_handler(report_error)
         try:
             client = await target.connect(timeout_s=min(settings.timeout_s, connect_timeout_s))
         except TlsMismatch:
