@@ -5,6 +5,9 @@ A *shared session* leases records for several consumers on this node. Their sett
 
 A partition is *paused*, and gets no credit, while records return to its queue. The pause ends when
 they are back and the leader is *quiet*: its report shows that no further lease is on its way.
+
+A leader usually leases a requeued record again in the same entry. Such a record is *awaited*, and
+the partition is paused only if the leader's answer comes without it.
 """
 
 from __future__ import annotations
@@ -91,6 +94,7 @@ class PartitionHoldings:
         self._paused_ticks: int | None = None
         # While this is set, arriving records go back too, or they would overtake returned ones.
         self.is_returning = False
+        self.awaited: set[int] = set()  # offsets
         # Each is (`queued` before some settlements, `queued` after them, a callback). The callback
         # runs if a request with any of those settlements fails to take full effect.
         self.watchers: deque[tuple[int, int, Callable[[], None]]] = deque()
@@ -101,6 +105,11 @@ class PartitionHoldings:
         because the report would not show which of them it includes."""
         is_back = self.in_flight is None and self.confirmed >= self._returned_until
         return is_back and self._paused_ticks is not None
+
+    @property
+    def has_missed_requeues(self) -> bool:
+        """Whether the leader has taken all requeued records, but has not sent the awaited ones."""
+        return bool(self.awaited) and self.confirmed >= self._returned_until
 
     @property
     def is_pause_overdue(self) -> bool:

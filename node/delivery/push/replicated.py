@@ -15,10 +15,11 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from cluster.loop_pass import Stage, running_pass
 from node.base.background.timing import Timer, wait_until
-from node.base.rpc.call import HOLD_S
+from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.delivery.push.actions import ACTIONS
 from node.delivery.push.holdings import (
@@ -42,7 +43,7 @@ from node.delivery.queue.scheduling.lease_ahead import (
     PROMPT_STREAK,
     TICK_S,
     LeaseAhead,
-    may_lease_ahead,
+    ahead_records_max,
     schedule_tick,
 )
 from node.store.metadata.topics.subscription_settings import QueueSettings
@@ -73,6 +74,15 @@ class _Polls:
     recount_at: float = 0.0  # the loop time at which that estimate is outdated
     taken_at: float = 0.0  # the loop time at which a call last returned a message
     prompt_streak: int = 0  # calls in a row that came within PROMPT_S of that
+
+
+class BufferCount(NamedTuple):
+    """Describes what a source has leased ahead. Without a `session_id`, that is nothing."""
+
+    session_id: str = ""
+    last_lease_id: int = 0  # that the node has received
+    records: int = 0  # in the buffer, less those that consumers have room for
+    given_back: int = 0  # by the session so far
 
 
 @dataclass(eq=False)
@@ -210,11 +220,13 @@ class ReplicatedSource:
         else:
             shared.settle(receipts, disposition, reason, headers)
         if disposition in (Disposition.REQUEUE, Disposition.RETURN):
-            self._give_back(shared)  # These messages come before the buffered ones.
-            if self._rotation.is_single_active or self.is_private:
-                shared.return_arrivals()
+            may_await = self._rotation and not self.is_private and shared.has_current_leaders
+            if shared.paused or not may_await:
+                self._make_way(shared)
         elif self._rotation:
             self._ahead.count_acks(len(receipts))
+        if disposition is not Disposition.ACKNOWLEDGE and shared.unsent:
+            self._must_send = True  # Somebody may be waiting for these messages.
         self.changed()
 
     @contextmanager
@@ -260,9 +272,39 @@ class ReplicatedSource:
         self._stop_leasing_ahead()
         await self._settle_all()
 
+    async def count_buffer(self) -> BufferCount:
+        """Prepares an exact count of the queue that, unlike `quiesce`, lets leasing ahead go on.
+        The result applies to the leader's count only if it `is_valid` afterwards."""
+        if self._shared is None or not self._can_count(self._shared):
+            await self._settle_all()
+        if (shared := self._shared) is None or not self._can_count(shared):
+            return BufferCount()
+        room = self._rotation.room(_CONSUMER_RECORDS_MAX, _DEMAND_RECORDS_MAX)
+        last_lease_id = shared.session.last_lease_id(0)
+        records = len(shared.buffer) - room
+        return BufferCount(shared.consumer.session_id, last_lease_id, records, shared.given_back)
+
+    def _can_count(self, shared: SharedSession) -> bool:
+        if not (self._ahead.records and shared.has_current_leaders):
+            return False
+        if shared.session.partitions != [0]:
+            return False
+        return not (shared.paused or shared.awaiting or self._give_back_overdue(shared))
+
+    def is_valid(self, count: BufferCount) -> bool:
+        """Returns False if leasing ahead has begun since, or records have been given back."""
+        if not count.session_id:
+            return not self._ahead.records
+        shared = self._shared
+        if shared is None or shared.consumer.session_id != count.session_id:
+            return False
+        return shared.given_back == count.given_back
+
     async def _settle_all(self) -> None:
         """Gives the buffer back, and waits until the leaders have applied all settlements."""
         if (shared := self._shared) is not None:
+            if shared.awaiting:
+                self._make_way(shared)
             self._turn()
             shared.give_back()
         await self.flush()
@@ -352,8 +394,11 @@ class ReplicatedSource:
         """Delivers what consumers have room for, and gives back what must not wait for them."""
         if shared.take_recall() or shared.has_groups:
             self._recall(shared)
+        if shared.awaiting and any(one.has_missed_requeues for one in shared.awaiting.values()):
+            self._make_way(shared)
         if shared.buffer and not self._give_back_overdue(shared):
-            self._deliver(shared)
+            if not shared.awaiting:
+                self._deliver(shared)
             shared.note_waiting()
         if shared.has_new_read_failure:
             self._report_damage(shared)
@@ -424,10 +469,7 @@ class ReplicatedSource:
         """Adapts leasing ahead to the measured rate, and gives back records that nobody takes."""
         if (shared := self._shared) is None:
             return
-        records_max = BUFFER_BYTES_MAX // 2 // (shared.record_bytes or _UNKNOWN_RECORD_BYTES)
-        may_lease = self._follow_settings()
-        may_lease &= self._follow_memory(shared)
-        self._ahead.tick(records_max if may_lease else 0)
+        self._ahead.tick(self._ahead_records_max(shared))
         self._polls.leases_ahead &= self._ahead.records > 0
         if shared.tick():
             self._give_back(shared)
@@ -435,9 +477,23 @@ class ReplicatedSource:
         self._turn()
 
     def _give_back(self, shared: SharedSession) -> None:
+        if shared.awaiting:
+            self._make_way(shared)
         self._stop_leasing_ahead()
         self._request(shared)
         shared.give_back()
+
+    def _make_way(self, shared: SharedSession) -> None:
+        """Gives back what would overtake requeued messages, which return through the queue."""
+        may_overtake = self._ahead.records or self._rotation.is_single_active or self.is_private
+        if self._rotation:
+            self._ahead.halve()
+        else:
+            self._stop_leasing_ahead()
+        self._request(shared)
+        shared.give_back()
+        if may_overtake:
+            shared.return_arrivals()
 
     def _recall(self, shared: SharedSession) -> None:
         """Gives back what is leased ahead or on its way, because other records must come first."""
@@ -467,12 +523,20 @@ class ReplicatedSource:
         self._consumer_bytes_max = _SHORT_CONSUMER_BYTES_MAX if is_full else _CONSUMER_BYTES_MAX
         return not is_full
 
-    def _follow_settings(self) -> bool:
-        """Applies the queue's current settings, and returns whether records may be leased ahead."""
-        if (settings := self.settings()) is None:
-            return False
-        self._rotation.follow_setting(is_single_active=settings.single_active_consumer)
-        return not self.priority and may_lease_ahead(settings)
+    def _follow_settings(self) -> QueueSettings | None:
+        """Applies the queue's current settings, and returns them."""
+        if (settings := self.settings()) is not None:
+            self._rotation.follow_setting(is_single_active=settings.single_active_consumer)
+        return settings
+
+    def _ahead_records_max(self, shared: SharedSession) -> int:
+        settings = self._follow_settings()
+        if not self._follow_memory(shared) or settings is None or self.priority:
+            return 0
+        if settings.single_active_consumer and not self._rotation:
+            return 0  # A consumer could start elsewhere, and overtake what waits here for polls.
+        size = shared.record_bytes or _UNKNOWN_RECORD_BYTES
+        return min(BUFFER_BYTES_MAX // 2 // size, ahead_records_max(settings, size))
 
     # --- polling ---------------------------------------------------------------------------------
 
@@ -482,8 +546,8 @@ class ReplicatedSource:
         self._ahead.count_acks(1)
         self._polls.prompt_streak += 1
         is_prompt = self._polls.prompt_streak >= PROMPT_STREAK
-        if is_prompt and not self._ahead.records and self._follow_settings():
-            self._ahead.start()
+        if is_prompt and not self._ahead.records and self._shared is not None:
+            self._ahead.start(self._ahead_records_max(self._shared))
         self.changed()
 
     async def _take_ahead(self) -> SourcedMessage | None:
@@ -494,11 +558,14 @@ class ReplicatedSource:
         self._polls.leases_ahead = True
         if self._loop.time() >= self._polls.recount_at:
             await self._recount()
-        if not (shared.buffer or self._rotation):
-            with suppress(RequestRefused):
-                await self._until(lambda: bool(shared.buffer), TICK_S)
+        deadline = Deadline(TICK_S)
+        with suppress(RequestRefused):  # Concurrent calls may take all that has arrived.
+            while not (shared.buffer or self._rotation or self.failure) and self._polls.ready > 1:
+                await self._until(lambda: bool(shared.buffer), deadline.left_s())
         shared.note_waiting()
         if not shared.buffer or self._polls.ready <= 1 or self.roster.is_reserved:
+            return None
+        if shared.awaiting:
             return None
         return None if self._give_back_overdue(shared) else shared.pop()
 

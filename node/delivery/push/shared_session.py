@@ -17,6 +17,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 
+from cluster import features
 from cluster.buffers import Buffer
 from cluster.pump import Wait
 from cluster.tasks import TaskGroup
@@ -24,7 +25,7 @@ from node.base.background.timing import wait_until
 from node.base.read_ahead import ReadAheadBudget
 from node.base.rpc.errors import RequestRefused
 from node.delivery.push.actions import ACTIONS, detailed_action
-from node.delivery.push.holdings import LeaseReceipt, PartitionHoldings
+from node.delivery.push.holdings import LeaseReceipt, PartitionHoldings, lease_receipt
 from node.delivery.push.source import (
     UNREADABLE_REASONS,
     Disposition,
@@ -56,6 +57,7 @@ class SharedSession:
 
     Records that nobody takes are given back without counting as delivered. A partition is paused
     until its leader has all returned records again, so that later ones cannot overtake them.
+    While requeued records are awaited, the buffer must not be delivered, for the same reason.
     `changed` is called when a leader's answer leaves something to do, or while `is_awaited` says
     that a caller waits for answers.
     """
@@ -94,12 +96,14 @@ class SharedSession:
         self.delivered = 0  # and not settled yet
         self._enlisted = 0  # those of them that a transaction is settling
         self.unsent = 0  # settlements
+        self.given_back = 0  # records in total
         self._interruptions = 0  # connections that an operator is closing
         self.waits_until_ms = math.inf  # the wall time at which the buffer must be given back
         self.has_groups = False  # see ConsumerState.has_groups
         self.has_new_read_failure = False  # since the last `take_damage`
         self._is_recalled = False  # since the last `take_recall`
         self.paused: dict[int, PartitionHoldings] = {}
+        self.awaiting: dict[int, PartitionHoldings] = {}  # those with awaited records
         self._partitions: dict[int, PartitionHoldings] = {}
         self._window = 0
         self._has_ended = False
@@ -110,6 +114,8 @@ class SharedSession:
         self._waiting_time = WaitingTime()
         # The deliveries that were buffered since the last `note_waiting`.
         self._arrivals: list[tuple[wire.Delivery, list[SourcedMessage]]] = []
+        # Those of awaited records join them when the last one has arrived.
+        self._awaited_arrivals: list[tuple[wire.Delivery, list[SourcedMessage]]] = []
         # This has the loop time and the error of each partition, until its next delivery.
         self._read_failures: dict[int, tuple[float, RequestRefused]] = {}
 
@@ -158,12 +164,36 @@ class SharedSession:
         if holdings.is_returning:
             self._return(messages)
         else:
-            self.buffer += messages
+            if holdings.awaited and delivery.ranges[0].first in holdings.awaited:
+                self._receive_awaited(holdings, delivery, messages)
+            else:
+                self.buffer += messages
+                self._arrivals.append((delivery, messages))
             self._waiting_time.count_arrivals(len(messages))
-            self._arrivals.append((delivery, messages))
             self._count(record_bytes * len(messages))
         self.changed()
         return self._until_room if self.buffered_bytes > BUFFER_BYTES_MAX else None
+
+    def _receive_awaited(
+        self, holdings: PartitionHoldings, delivery: wire.Delivery, messages: list[SourcedMessage]
+    ) -> None:
+        """Puts requeued records at the head of the buffer, behind older ones that were requeued."""
+        first = delivery.ranges[0].first
+        older = []
+        while self.buffer and _is_redelivery_below(self.buffer[0], first):
+            older.append(self.buffer.popleft())
+        self.buffer.extendleft(reversed(older + messages))
+        self._awaited_arrivals.append((delivery, messages))
+        holdings.awaited -= {lease_receipt(message.receipt).offset for message in messages}
+        if not holdings.awaited:
+            del self.awaiting[holdings.partition]
+        if not self.awaiting:
+            self._end_awaiting()
+
+    def _end_awaiting(self) -> None:
+        self.awaiting.clear()
+        self._arrivals += self._awaited_arrivals
+        self._awaited_arrivals.clear()
 
     async def _until_room(self) -> None:
         await wait_until(lambda: self.buffered_bytes <= BUFFER_BYTES_MAX, self._has_room)
@@ -220,7 +250,10 @@ class SharedSession:
         reason: str = "",
         headers: bytes = b"",
     ) -> None:
-        """Queues settlements for `send_settlements`. Receipts of an ended session are ignored."""
+        """Queues settlements for `send_settlements`. Receipts of an ended session are ignored.
+
+        Requeued records are awaited, until they arrive or `stop_awaiting` is called.
+        """
         is_requeued = disposition in (Disposition.REQUEUE, Disposition.RETURN)
         action = ACTIONS[disposition]
         if (reason or headers) and not (is_requeued and self._interruptions):
@@ -233,7 +266,20 @@ class SharedSession:
                 self.unsent += 1
                 if is_requeued:
                     holdings.note_return()
-                    self._pause(holdings)
+                    holdings.awaited.add(receipt.offset)
+                    self.awaiting[holdings.partition] = holdings
+
+    def stop_awaiting(self) -> None:
+        """Pauses the partitions of the awaited records, which return through the queue."""
+        for holdings in self.awaiting.values():
+            holdings.awaited.clear()
+            self._pause(holdings)
+        self._end_awaiting()
+
+    @property
+    def has_current_leaders(self) -> bool:
+        """False while the cluster may have leaders that expect only acknowledgements on a link."""
+        return self.node.router.catalog.counters.machine_version >= features.LINKED_REQUEUES
 
     def holds(self, holdings: PartitionHoldings) -> bool:
         return self._partitions.get(holdings.partition) is holdings
@@ -273,6 +319,8 @@ class SharedSession:
 
     def give_back(self) -> None:
         """Returns the buffered records, and recalls credit that no consumer has room for."""
+        if self.awaiting:
+            self.stop_awaiting()
         if self._may_have_surplus:
             for partition in self.session.partitions:
                 self._pause(self._holdings(partition))
@@ -334,7 +382,8 @@ class SharedSession:
                     request.is_interrupted = True
                 is_ack = not (request.returned or request.given_up)
                 plan = self._plan(holdings)
-                self.session.settlements.send(plan, is_ack=is_ack, may_defer=may_defer)
+                by_link = is_ack or (not self.paused and self.has_current_leaders)
+                self.session.settlements.send(plan, by_link=by_link, may_defer=may_defer and is_ack)
                 self.unsent += len(holdings.unsent)  # those that the request has left behind
 
     def resume_quiet(self) -> None:
@@ -368,6 +417,7 @@ class SharedSession:
         self.buffer.clear()
         self._count(-self.buffered_bytes)
         self.paused.clear()
+        self.awaiting.clear()
         for holdings in self._partitions.values():
             holdings.end(queue_exists=self.settings)
 
@@ -387,14 +437,14 @@ class SharedSession:
         refused = plan.error
         if refused is not None and (refused.error.retriable or not refused.error.outcome_known):
             repeated = self._plan(holdings)
-            self.session.settlements.send(repeated, is_ack=False, delay_s=_REPEAT_DELAY_S)
+            self.session.settlements.send(repeated, by_link=False, delay_s=_REPEAT_DELAY_S)
             return
         # A failure matters only if a caller watches for it, and the queue still exists.
         is_lost = bool(holdings.watchers) and self.settings() is not None
         if is_lost and refused is None:
             is_lost = any(outcome not in _SUCCESSES for outcome in plan.outcomes)
         holdings.confirm(is_lost=is_lost)
-        if self.unsent or self.paused or self.is_awaited():
+        if self.unsent or self.paused or self.awaiting or self.is_awaited():
             self.changed()
 
     def _return(self, messages: Sequence[SourcedMessage]) -> None:
@@ -405,6 +455,7 @@ class SharedSession:
             self._pause(holdings)
             holdings.give_back(receipt.lease.lease_id, receipt.offset)
         self.unsent += len(messages)
+        self.given_back += len(messages)
 
     def _pause(self, holdings: PartitionHoldings) -> None:
         if holdings.pause():
@@ -414,3 +465,7 @@ class SharedSession:
     def _count(self, size: int) -> None:
         self.buffered_bytes += size
         self.read_ahead.counters.read_ahead_bytes_now += size
+
+
+def _is_redelivery_below(message: SourcedMessage, offset: int) -> bool:
+    return message.delivery_count > 1 and lease_receipt(message.receipt).offset < offset

@@ -184,6 +184,12 @@ class ReplicatedSources:
                     return shared.consumer.session_id
         return ""
 
+    def only_source(self, subscription_id: str) -> ReplicatedSource | None:
+        """Returns the queue's source on this node, unless it has none or several."""
+        kinds = self._sources.get(subscription_id, {}).values()
+        found = [one for sources in kinds for one in sources]
+        return found[0] if len(found) == 1 else None
+
     async def quiesce(self, subscription_id: str) -> None:
         kinds = self._sources.get(subscription_id, {}).values()
         for source in [one for sources in kinds for one in sources]:

@@ -167,12 +167,14 @@ class AmqpChannel:
         if self.used_consuming is not None and self._phase < _RELEASED:
             self.used_consuming.resume()
 
-    async def catch_up(self) -> None:
-        """Waits until the earlier publishes and acknowledgements have taken effect."""
+    async def catch_up(self, counted_queue: str = "") -> None:
+        """Waits until the earlier publishes and acknowledgements have taken effect, or only those
+        that can change the count of `counted_queue`."""
         storing = None if self._publishing is None else self._publishing.stored()
         if storing is not None:
             await storing
-        settling = None if self.used_consuming is None else self.used_consuming.settled()
+        consuming = self.used_consuming
+        settling = None if consuming is None else consuming.settled(counted_queue)
         if settling is not None:
             await settling
 

@@ -71,7 +71,8 @@ class ChannelConsuming:
         self._parts = parts
         self._consumers: dict[str, ChannelConsumer] = {}
         self._reply_consumer: ChannelConsumer | None = None
-        self._unflushed: dict[MessageSource, None] = {}  # The next flush must wait for these.
+        # The next flush must wait for these. Those with only acknowledgements name their queue.
+        self._unflushed: dict[MessageSource, str] = {}
         # These have lost a consumer, so an auto-delete queue among them may now be unused.
         self._queues_to_release: list[QueueHandle] = []
         self._is_transactional = False
@@ -194,8 +195,11 @@ class ChannelConsuming:
             self._uncommitted.append(Settlement(taken, disposition))
         return None
 
-    def settled(self) -> Waiting:
-        """Waits, if necessary, until earlier acknowledgements and rejections have taken effect."""
+    def settled(self, counted_queue: str = "") -> Waiting:
+        """Waits, if necessary, until earlier acknowledgements and rejections have taken effect.
+        A count of a queue's ready messages does not depend on that queue's acknowledgements."""
+        if counted_queue and not self._backlog and set(self._unflushed.values()) == {counted_queue}:
+            return None
         return self._flush() if self._unflushed else None
 
     def make_transactional(self) -> None:
@@ -259,9 +263,11 @@ class ChannelConsuming:
         ledger = self.ledger
         was_channel_full = 0 < ledger.channel_prefetch <= ledger.unacknowledged
         groups: dict[ChannelConsumer, list[Delivery]] = by_consumer(taken)
+        is_ack = disposition is Disposition.ACKNOWLEDGE
         # A source may deliver at once, so all messages return before any consumer has room.
         for consumer, deliveries in groups.items():
-            self._unflushed[consumer.source] = None
+            has_only_acks = is_ack and self._unflushed.get(consumer.source) != ""
+            self._unflushed[consumer.source] = consumer.queue.name if has_only_acks else ""
             consumer.source.settle(list(map(receipt_of, deliveries)), disposition)
         for consumer, deliveries in groups.items():
             if consumer.consumption is not None:
@@ -429,7 +435,7 @@ class ChannelConsuming:
         consumer.consumption.cancel()
         del self._consumers[consumer.tag]
         self.channel.connection.consumer_count -= 1
-        self._unflushed[consumer.source] = None
+        self._unflushed[consumer.source] = ""
         if consumer.ended is None:
             self._queues_to_release.append(consumer.queue)
         if consumer is self._reply_consumer:
@@ -465,7 +471,7 @@ class ChannelConsuming:
             self._parts.api.ack_timeouts.add(self._ack_watch, holder)
             if method.no_ack:
                 source.settle([message.receipt], Disposition.ACKNOWLEDGE)
-                self._unflushed[source] = None
+                self._unflushed.setdefault(source, queue.name)
 
     def _channel_error(self, refused: RequestRefused, name: str) -> Exception:
         namespace = self.channel.connection.context.namespace

@@ -112,8 +112,9 @@ class ChannelLink(Protocol):
     def fail(self, failure: BaseException, method: type[AmqpMethod] | None = None) -> None:
         """Closes the channel or the connection, for a failure that occurs outside a handler."""
 
-    async def catch_up(self) -> None:
-        """Waits until the earlier publishes and acknowledgements have taken effect."""
+    async def catch_up(self, counted_queue: str = "") -> None:
+        """Waits until the earlier publishes and acknowledgements have taken effect, or only those
+        that can change the count of `counted_queue`."""
 
     def queue_name(self, given: str) -> str:
         """Resolves the empty name to the queue that was declared last. Raises AmqpError."""

@@ -46,7 +46,8 @@ class TopologyMethods:
         return type(method) in self._handlers
 
     async def handle(self, channel: ChannelLink, method: AmqpMethod) -> None:
-        await channel.catch_up()
+        counted = method.queue if isinstance(method, m.QueueDeclare) and method.passive else ""
+        await channel.catch_up(counted)
         if channel.has_failed:
             return
         extra_arguments: list[Any] = []

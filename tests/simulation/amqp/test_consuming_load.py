@@ -57,17 +57,17 @@ async def test_records_leased_ahead_are_never_hidden_counted_or_reordered(cluste
 @pytest.mark.longer
 @with_amqp
 async def test_nothing_is_leased_ahead_where_a_setting_would_notice(cluster):
-    values = {"x-message-ttl": 999, "x-max-length": 100, "x-delivery-limit": 0}
-    for argument, value in values.items():
+    cases = {"attempt": ({"x-delivery-limit": 0}, {}), "priority": ({}, {"x-priority": 1})}
+    for name, (of_queue, of_consumer) in cases.items():
         worker, remote = await cluster.channel(1), await cluster.channel(2)
-        await fill(worker, argument, 60, arguments={argument: value})
+        await fill(worker, name, 60, arguments=of_queue)
         await qos(worker, 1)
-        await worker.consume(argument)
+        await worker.consume(name, arguments=of_consumer)
         began = asyncio.get_running_loop().time()
         await work(worker, 40, job_s=0.002)
         assert 3 * lease_ahead.TICK_S < asyncio.get_running_loop().time() - began < 0.5
         await worker.until(worker.pending)
-        assert await remote.count(argument) == 19
+        assert await remote.count(name) == 19
 
 
 @pytest.mark.longer

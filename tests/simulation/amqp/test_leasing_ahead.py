@@ -1,4 +1,4 @@
-"""Checks leasing ahead for `basic.get`, and for queues with a TTL or a delivery limit."""
+"""Checks leasing ahead for `basic.get`, for counts, and under the settings of a queue."""
 
 import asyncio
 
@@ -96,3 +96,76 @@ async def test_leasing_ahead_costs_a_message_one_delivery_at_most(cluster):
         assert buffered_bytes(cluster, 2) == 0
     await second.call(m.ChannelClose(reply_code=200))
     assert queue_of(cluster).dropped.attempt_limit <= 2
+
+
+@pytest.mark.longer
+@pytest.mark.parametrize("overflow", ["reject-publish", "drop-head"])
+@with_amqp
+async def test_a_burst_exceeds_a_length_limit_only_by_what_is_leased_ahead(cluster, *, overflow):
+    worker, publisher = await cluster.channel(1), await cluster.channel(2)
+    arguments = {"x-max-length": 100, "x-overflow": overflow}
+    await fill(publisher, "q", 100, size=50, arguments=arguments)
+    await publisher.call(m.ConfirmSelect())
+    await qos(worker, 1)
+    await worker.consume("q")
+    await hurry(cluster, worker, 1)
+    for _ in range(200):
+        publisher.publish("q", b"-1")
+    await asyncio.sleep(QUIET_S)
+    assert buffered_bytes(cluster, 1) == 0
+    assert 100 <= await publisher.count("q") <= (100 if overflow == "drop-head" else 125)
+
+
+@pytest.mark.longer
+@with_amqp
+async def test_the_next_single_active_consumer_continues_in_order(cluster):
+    first, second = await cluster.channel(1), await cluster.channel(2)
+    await fill(first, "q", 300, size=20, arguments={"x-single-active-consumer": True})
+    for channel in first, second:
+        await qos(channel, 1)
+        await channel.consume("q")
+    seen = await hurry(cluster, first, 1)
+    await first.until(first.pending)
+    assert not second.pending()
+    await first.close()
+    seen += await work(second, 300 - len(seen))
+    assert numbers(seen) == list(range(300))
+    assert sum(message.redelivered for message in seen) == 1
+
+
+@pytest.mark.longer
+@with_amqp
+async def test_a_worker_reads_the_exact_depth_and_keeps_leasing_ahead(cluster):
+    worker = await cluster.channel(1)
+    await fill(worker, "q", 200, size=20)
+    await qos(worker, 1)
+    await worker.consume("q")
+    buffered = []
+    for left in reversed(range(200)):
+        (message,) = await worker.take()
+        assert await worker.count("q") == left
+        buffered.append(buffered_bytes(cluster, 1))
+        worker.ack(message.delivery_tag)
+    assert sum(map(bool, buffered)) > 100
+
+
+@pytest.mark.longer
+@with_amqp
+async def test_concurrent_gets_and_counts_share_entries(cluster):
+    async def poll(channel):
+        for _ in range(50):
+            message = await channel.get("q")
+            seen.append(message)
+            channel.ack(message.delivery_tag)
+            depth_max = 400 - len(seen)
+            depth = await channel.count("q")
+            assert 400 - len(seen) - len(channels) <= depth <= depth_max
+
+    seen = []
+    channels = [await cluster.channel(1) for _ in range(8)]
+    await fill(channels[0], "q", 400)
+    group = cluster.leader(Declared(cluster, "q").group_id).group
+    first_index = group.last_index
+    await asyncio.gather(*map(poll, channels))
+    assert sorted(numbers(seen)) == list(range(400))
+    assert group.last_index - first_index < 100

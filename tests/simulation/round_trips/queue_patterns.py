@@ -4,7 +4,10 @@ import asyncio
 from functools import partial
 
 from node.protocols.amqp import methods as amqp
+from quorumq.v1 import messaging_pb2 as pb
+from tests.simulation.admin_harness import create
 from tests.simulation.amqp.consumers import fill, qos
+from tests.simulation.consume import reserve_harness
 from tests.simulation.groups.harness import coordinator_for
 from tests.simulation.round_trips.clients import PROTOCOLS
 
@@ -97,7 +100,7 @@ async def get_and_count(scene):
     await scene.repeat(operation, **_FAST)
 
 
-async def worker(scene, arguments=None, *, requeues_every=0, counts=False):
+async def worker(scene, arguments=None, *, requeues_every=0):
     """Drains a backlog with a prefetch count of 1."""
     channel = await _amqp_worker(scene, _BACKLOG, arguments)
     await channel.consume("t")
@@ -118,6 +121,23 @@ async def worker(scene, arguments=None, *, requeues_every=0, counts=False):
     await scene.repeat(operation, **_FAST)
 
 
+async def native_worker(scene, config=None, *, releases_every=0):
+    """Drains a backlog with a window of 1, and does not wait for the results of its settlements."""
+    await create(scene.cluster, 1, "t", partitions=1)
+    await reserve_harness.fill(scene.cluster, _BACKLOG, config)
+    await scene.place("t")
+    consumer = reserve_harness.Worker(scene.cluster, scene.node_id)
+
+    async def operation():
+        is_released = releases_every and consumer.done % releases_every == 0
+        await consumer.work(1, **({"release": pb.Release()} if is_released else {}))
+        with scene.waiting():
+            await consumer.next_job()
+
+    async with consumer:
+        await scene.repeat(operation, **_FAST | {"pause_s": 0})
+
+
 PATTERNS = {
     "AMQP: publish, requeue and receive again": requeue,
     "AMQP: publish, reject and receive the dead letter": dead_letter,
@@ -135,4 +155,11 @@ PATTERNS = {
     "Worker as the single active consumer": partial(
         worker, arguments={"x-single-active-consumer": True}
     ),
+    "Worker under a TTL of 900 ms": partial(worker, arguments={"x-message-ttl": 900}),
+    "Native worker": native_worker,
+    "Native worker that releases one message in 20": partial(native_worker, releases_every=20),
+    "Native worker as the single active consumer": partial(
+        native_worker, config={"single_active_consumer": True}
+    ),
+    "Native worker with tenants": partial(native_worker, config={"tenant_header": "tenant"}),
 }

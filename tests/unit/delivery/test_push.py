@@ -23,6 +23,8 @@ def test_only_a_sustained_rate_leases_ahead():
     assert ahead_after([10, 10, 100, 100, 5, 0]) == [0, 8, 16, 64, 4, 0]
     assert ahead_after([9_000, 9_000]) == [0, AHEAD_RECORDS_MAX]
     assert ahead_after([9_000, 9_000], records_max=20) == [0, 16]
+    assert ahead_after([9_000, 9_000], records_max=3) == [0, 2]
+    assert ahead_after([9_000, 9_000], records_max=1) == [0, 0]
 
 
 def test_settlements_merge_into_ranges_by_lease_and_action():

@@ -12,7 +12,7 @@ route applies only to the dead letters below its `end_number`.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from itertools import chain
 
@@ -32,8 +32,9 @@ class DeadLetterProgress(LeaderPart):
     it once it has been applied. The `waiters` resume then, or when the leader ends.
     """
 
-    def __init__(self, context: QueueContext) -> None:
+    def __init__(self, context: QueueContext, wake_later: Callable[[], None]) -> None:
         super().__init__(context)
+        self._wake_later = wake_later
         self._moved_below = 0  # a dead letter number, or 0 if there is nothing to record
         # Ranges below that number: dead letters that were dropped, and those that have yet to move.
         self._discarded: tuple[int, ...] = ()
@@ -118,7 +119,9 @@ class DeadLetterProgress(LeaderPart):
         self._waiting = _column(first_number, not_ended)
         if self._queue.dead_letters.first_number < first_number + skipped:
             self._waiting = (0, first_number + skipped, *self._waiting)
-        await self._until_recorded()
+        # Nobody waits for this entry unless further letters do.
+        is_last = self._moved_below >= self._queue.dead_letters.next_number
+        await self._until_recorded(may_linger=is_last)
 
     async def record_copies(self, first_number: int, copies: Sequence[LetterCopies]) -> None:
         """Waits until the log has these destinations. Bits are as in `record_moved`."""
@@ -132,10 +135,13 @@ class DeadLetterProgress(LeaderPart):
         self._series_from = number
         await self._until_recorded()
 
-    async def _until_recorded(self) -> None:
+    async def _until_recorded(self, *, may_linger: bool = False) -> None:
         if not self._has_ended:
             self._is_proposed = False
-            self._wake()
+            if may_linger and not self.waiters:
+                self._wake_later()
+            else:
+                self._wake()
             await self._new_waiter()
 
     async def until_moved(self, below: int) -> None:
@@ -154,6 +160,8 @@ class DeadLetterProgress(LeaderPart):
         return dead_letters.next_number > number and deadline.left_s() > 0 and not self._has_ended
 
     def note_arrival(self) -> None:
+        if self.waiters and not self._is_proposed:
+            self._wake()  # The mover must not linger.
         if self._arrival and self._queue.dead_letters.next_number > self._awaited_number:
             self._arrival.set()
             self._arrival = None

@@ -31,6 +31,7 @@ from node.delivery.queue.leader.supply import PRIORITY_WAIT_MS, SupplyReporter
 from node.delivery.queue.scheduling.classification import examines_records
 from node.delivery.queue.scheduling.consumers import ConsumerSelector, Supply
 from node.delivery.queue.scheduling.lease_ahead import TICK_S
+from node.delivery.queue.scheduling.requeues import Requeues
 from node.delivery.queue.scheduling.scheduler import UpdatePlan
 from node.log.partition_growth.order import QueueHold
 from node.log.produce.overflow import Overflow
@@ -218,6 +219,7 @@ class LeasePlanner(LeaderPart):
             returning = (*batch.returned[::5], *batch.extended[::2], *update.expired)  # lease ids
         if self._scheduler.requeue_grace.records:
             self._scheduler.requeue_grace.expire(now.wall_time_ms)
+        renewals = batch.requeue_renewals
         with self._new_pulls(settings):
             plan = self._scheduler.schedule(
                 selector,
@@ -229,9 +231,10 @@ class LeasePlanner(LeaderPart):
                 reserves=reserves,
                 returning=returning,
                 is_reclaiming=any(reclaim.row_id for reclaim in batch.reclaimed),
+                requeues=Requeues(batch.returned, renewals) if renewals else None,
             )
         plan.leased_rows.update((one.row_id, None) for one in batch.reclaimed if one.row_id)
-        if batch.returned:
+        if batch.returned and not plan.leases_requeued:
             self._spare_requeued(batch, settings, now)
         if self._gate.is_active:
             self._settle_with_gate(plan)

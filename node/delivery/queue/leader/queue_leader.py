@@ -141,7 +141,7 @@ class QueueLeader:
         )
         self.supply = SupplyReporter(context)
         self.activity = ActivityMeter(context)
-        self.dead_letters = DeadLetterProgress(context)
+        self.dead_letters = DeadLetterProgress(context, self.wake_later)
         self.idle_mark = QueueIdleMark(local, queue.number)
         self.lifetime = QueueLifetime(context, self.dead_letters, self.idle_mark, self.gate)
 
@@ -227,9 +227,13 @@ class QueueLeader:
 
         They may renew its credit. That credit is spent at once on the consumer's *reserve*, the
         records that were leased for it in advance, or else on new leases in the same update. The
-        update is delayed for as long as the consumer is not expected to wait for it.
+        update is delayed for as long as the consumer is not expected to wait for it. The
+        requests of a shared session may also requeue or reject records, and are then not delayed.
         """
         renews_credit, may_defer = terms
+        if not may_defer and (request.returned or request.given_up):
+            self.wake()
+            return self.settlements.add(request, consumer if renews_credit else None)
         may_have_reserve = renews_credit and not consumer.is_shared
         if may_have_reserve and self.reserves.acknowledged(consumer, request.settled):
             if not self.reserves.linger(consumer):

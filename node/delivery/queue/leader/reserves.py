@@ -21,7 +21,8 @@ from node.delivery.queue.leader.lifetime import is_only_partition
 from node.delivery.queue.leader.settle_calls import add_release
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.lease_ahead import (
-    may_lease_ahead,
+    AHEAD_RECORDS_MAX,
+    ahead_records_max,
     schedule_tick,
 )
 from node.delivery.queue.scheduling.reserve import ACK_LINGER_S, RESERVE_RECORDS_MAX, Reserve
@@ -77,7 +78,7 @@ class LeaseReserves(LeaderPart):
             self._loop.time(), is_leased_ahead=reserve.ahead.records > 0
         )
         if is_prompt and self._is_wanted(consumer):
-            reserve.ahead.start()
+            reserve.ahead.start(self._records_max(consumer))
         return self.renew(consumer, settled)
 
     def renew(self, consumer: AttachedConsumer, settled: Sequence[int]) -> bool:
@@ -161,7 +162,14 @@ class LeaseReserves(LeaderPart):
         lease_ms = session.lease_ms if session.HasField("lease_ms") else settings.lease_ms
         if lease_ms or settings.ack_timeout_ms:
             return False
-        return may_lease_ahead(settings)
+        return ahead_records_max(settings) > 0
+
+    def _records_max(self, consumer: AttachedConsumer) -> int:
+        """Returns the largest size of a reserve. All reserves share what a length limit allows."""
+        allowed = ahead_records_max(self._settings(), consumer.record_bytes)
+        if allowed < AHEAD_RECORDS_MAX:
+            allowed //= len(self._reserves)
+        return min(allowed, RESERVE_RECORDS_MAX)
 
     def without_reserved(
         self, consumer: AttachedConsumer, number: int, missed: list[int]
@@ -209,10 +217,10 @@ class LeaseReserves(LeaderPart):
 
     # --- giving back -----------------------------------------------------------------------------
 
-    def give_back(self, session: int) -> None:
+    def give_back(self, session: int, *, refills: bool = False) -> None:
         """Makes the next update release the session's reserve, if it has one."""
         reserve = self._reserves.get(session)
-        if reserve is not None and reserve.begin_return():
+        if reserve is not None and reserve.begin_return(refills=refills):
             self._wake()
 
     def detach(self, consumer: AttachedConsumer) -> None:
@@ -232,15 +240,17 @@ class LeaseReserves(LeaderPart):
         for lease_id, has_failed in zip(lease_ids, failure_flags, strict=True):
             lease = None if has_failed else self._queue.leases.get(lease_id)
             if lease is not None:
-                self.give_back(lease.session)
+                self.give_back(lease.session, refills=True)
 
     def _tick(self) -> None:
         """Resizes each reserve, gives back the unused ones, and forgets the empty ones."""
         for number, reserve in list(self._reserves.items()):
             consumer = self._consumer_of(reserve)
             had_acks = reserve.ahead.acks > 0
-            is_wanted = consumer is not None and self._is_wanted(consumer)
-            if reserve.tick(RESERVE_RECORDS_MAX if is_wanted else 0):
+            records_max = 0
+            if consumer is not None and self._is_wanted(consumer):
+                records_max = self._records_max(consumer)
+            if reserve.tick(records_max):
                 self.give_back(number)
             if not (had_acks or reserve.is_in_use or reserve.uncounted(self._queue.leases)):
                 del self._reserves[number]
@@ -258,6 +268,8 @@ class LeaseReserves(LeaderPart):
             return None
         if self._is_contested():
             self.give_back_all()
+        elif self._consumers.active_session_id:
+            self._give_back_standbys()
         for session in closing:
             self.give_back(session)
         self._releasing = [one for one in self._reserves.values() if one.is_returning]
@@ -278,8 +290,13 @@ class LeaseReserves(LeaderPart):
             self._isolation.is_active
             or (self._scheduler.supply.priority and not is_only_partition(self._store))
             or self._consumers.selector.priority_min
-            or self._consumers.active_session_id
         )
+
+    def _give_back_standbys(self) -> None:
+        for number, reserve in self._reserves.items():
+            consumer = self._consumer_of(reserve)
+            if consumer is not None and not consumer.is_active:
+                self.give_back(number)
 
     def to_fill(self) -> list[tuple[Reserve, AttachedConsumer]]:
         """Returns the reserves to which this update may add leases, with their consumers."""

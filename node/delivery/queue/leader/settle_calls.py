@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from node.delivery.queue.scheduling.attached import AttachedConsumer
+from node.partition.queues.columns import entries_of
 from node.partition.queues.update import EXPIRE_NOW, GiveUp
 from node.v1 import consume_pb2 as pb
 
@@ -39,14 +40,14 @@ DELAY = 4
 class AckTerms(NamedTuple):
     """What a consumer's node allows the leader to do with an acknowledgement."""
 
-    renews_credit: bool  # The consumer may receive as many records as it acknowledges.
+    renews_credit: bool  # The consumer may receive as many records as it settles.
     may_defer: bool  # Nobody waits for the result.
 
 
 @dataclass(slots=True, eq=False)
 class SettleCall:
     """Holds a request until its `result` is set to one outcome byte per settlement, in the order of
-    the request's columns. `renews` is the consumer whose credit its acknowledgements renew."""
+    the request's columns. `renews` is the consumer whose credit its settlements renew."""
 
     request: pb.SettleRequest
     result: asyncio.Future[bytes]
@@ -75,6 +76,16 @@ class SettleCall:
             or 0 in request.returned[_COUNT::RETURNED_WIDTH]
         )
         return is_in_columns or any(not give_up.count for give_up in request.given_up)
+
+    def ended_ranges(self) -> list[int]:
+        """Returns all records that leave their leases, in the form of a `settled` column."""
+        request = self.request
+        column = request.settled[:]
+        for lease_id, first, count, _, _ in entries_of(request.returned[:], width=RETURNED_WIDTH):
+            column += (lease_id, first, count)
+        for give_up in request.given_up:
+            column += (give_up.lease_id, give_up.first, give_up.count)
+        return column
 
     def leases(self) -> set[int]:
         request = self.request
@@ -112,15 +123,22 @@ class SettlementBatch:
     reclaimed: Sequence[Reclaim] = ()  # those of them whose record has expired
     late_acks: dict[int, int] | None = None  # acknowledged bits by waiting row
     renewals: list[tuple[AttachedConsumer, Sequence[int]]] = field(default_factory=list)
+    # Those of calls that requeue records. They apply only if the update leases these again.
+    requeue_renewals: Sequence[tuple[AttachedConsumer, Sequence[int]]] = ()
 
     @classmethod
     def of(cls, calls: Iterable[SettleCall]) -> SettlementBatch:
         """Concatenates the calls' columns. A call renews credit only in its first batch."""
         batch = cls()
         for call in calls:
-            if call.renews is not None:
-                batch.renewals.append((call.renews, call.request.settled))
+            if (consumer := call.renews) is not None:
                 call.renews = None
+                _, returned, given_up, _ = call.counts
+                ended = call.ended_ranges() if returned or given_up else call.request.settled
+                if returned:
+                    batch.requeue_renewals = (*batch.requeue_renewals, (consumer, ended))
+                else:
+                    batch.renewals.append((consumer, ended))
             batch.add(call.request)
         return batch
 

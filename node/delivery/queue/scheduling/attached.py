@@ -208,6 +208,11 @@ class AttachedConsumer(ConsumerProfile):
         return self._state.given_records > 0
 
     @property
+    def record_bytes(self) -> int:
+        """Returns the average size of the records that it was granted, and at least 1."""
+        return max(1, self._state.given_bytes // max(1, self._state.given_records))
+
+    @property
     def window_share(self) -> int:
         """Returns the part of the consumer's window that this partition has."""
         return self._state.held_records + self._unused_records

@@ -28,11 +28,11 @@ _ACKS_PER_TICK_MIN = 4
 # PROMPT_S this many times in a row.
 PROMPT_STREAK = 8
 PROMPT_S = 0.02
-# With a shorter TTL, records would often expire while they are leased ahead.
-_TTL_MS_MIN = 1_000
-# Leased records do not count toward a length limit, so it must be far above what is leased ahead.
-_LENGTH_MIN = 4 * AHEAD_RECORDS_MAX
-_LENGTH_BYTES_MIN = 16 << 20
+# Within a shorter TTL, a record that is given back could not reach another consumer.
+_TTL_MS_MIN = 200
+# Leased records do not count toward a length limit, so only this fraction of it is leased ahead.
+_LENGTH_DIVISOR = 4
+_RECORDS_MIN = 2  # One record is used while the other is replaced.
 
 
 class LeaseAhead:
@@ -62,17 +62,24 @@ class LeaseAhead:
 
     def tick(self, records_max: int) -> None:
         # A single burst, such as the acknowledgement of a batch, does not count as a rate.
-        rate = min(self.acks, 2 * self._acks_before, records_max, AHEAD_RECORDS_MAX)
-        if rate >= self._acks_min:
-            self.records = 1 << (rate.bit_length() - 1)  # rounded down to a power of two
-        else:
-            self.records = 0
+        rate = min(self.acks, 2 * self._acks_before, AHEAD_RECORDS_MAX)
+        self._resize(min(rate, records_max) if rate >= self._acks_min else 0)
         self._acks_before = self.acks
         self.acks = 0
 
-    def start(self) -> None:
+    def start(self, records_max: int) -> None:
         """Assumes the lowest rate that leases ahead, until the next tick has measured it."""
-        self.records = self.acks = self._acks_before = self._acks_min
+        self.acks = self._acks_before = self._acks_min
+        self._resize(min(self._acks_min, records_max))
+
+    def halve(self) -> None:
+        """Leases less ahead until the next tick, so that giving it back repeatedly stays cheap."""
+        if self.records > self._acks_min:
+            self.records //= 2
+
+    def _resize(self, records: int) -> None:
+        """Rounds down to a power of two."""
+        self.records = 1 << (records.bit_length() - 1) if records >= _RECORDS_MIN else 0
 
     def stop(self) -> None:
         """Leases nothing ahead until the rate has been measured again."""
@@ -122,22 +129,23 @@ def _tick_unless_late(timer: Timer, tick: Callable[[], None], late_at: float) ->
         tick()
 
 
-def may_lease_ahead(settings: QueueSettings) -> bool:
-    """Returns False if a setting depends on which records are leased, or when.
+def ahead_records_max(settings: QueueSettings, record_bytes: int = 1) -> int:
+    """Returns how many records of this size the queue's settings allow to be leased ahead.
 
-    A failure can cost a record that is leased ahead one attempt, which must not be its last.
+    docs/internals/push.md lists the guarantee behind each restriction.
     """
-    if settings.failed_attempts_max == 1 or settings.single_active_consumer:
-        return False
-    if settings.ordered_by_key or settings.tenant_header or settings.rate is not None:
-        return False
+    if settings.failed_attempts_max == 1 or settings.ordered_by_key or settings.rate is not None:
+        return 0
+    records_max = AHEAD_RECORDS_MAX
     if (rules := settings.rules) is None:
-        return True
-    return (
-        (rules.message_ttl_ms is None or rules.message_ttl_ms >= _TTL_MS_MIN)
-        and (rules.length_max is None or rules.length_max >= _LENGTH_MIN)
-        and (rules.length_bytes_max is None or rules.length_bytes_max >= _LENGTH_BYTES_MIN)
-    )
+        return records_max
+    if rules.message_ttl_ms is not None and rules.message_ttl_ms < _TTL_MS_MIN:
+        return 0
+    if rules.length_max is not None:
+        records_max = min(records_max, rules.length_max // _LENGTH_DIVISOR)
+    if rules.length_bytes_max is not None:
+        records_max = min(records_max, rules.length_bytes_max // _LENGTH_DIVISOR // record_bytes)
+    return records_max
 
 
 def waits_until_ms(

@@ -84,6 +84,11 @@ class LeaseBuilder:
         self.capacity -= self.withheld
         self._is_restricted = True
 
+    def add_available(self, records: int) -> None:
+        """Counts further records toward the consumers' shares, before the first lease."""
+        self.available += records
+        self._share = -(-self.available // max(1, self.consumers.weight))  # rounded up
+
     def records_max(self, consumer: AttachedConsumer, batch_bytes: int, batch_records: int) -> int:
         """Returns how many records of such a batch the consumer may receive."""
         by_bytes = max(1, consumer.bytes_left * batch_records // max(1, batch_bytes))
@@ -146,6 +151,21 @@ class LeaseBuilder:
         else:
             self.selected.append(Selection(session, lease_ms, row_id, bits))
         return bits
+
+    def lease_requeued(self, stored: RecordRow, row_id: int, row: Waiting) -> int:
+        """Leases from a row that this entry creates (requeues.py), and returns the bits left."""
+        rest = row.bits
+        while rest and self.is_open:
+            consumer = self.consumers.current
+            bits, size_bytes = self._fit(consumer, stored, row.base_offset, rest)
+            if not bits:
+                break
+            session, lease_ms = self._charge(consumer, bits.bit_count(), size_bytes)
+            first = row.base_offset + first_bit(bits)
+            self.granted += (session, lease_ms, row_id, first, bits.bit_count())
+            self.priority_min = min(self.priority_min, row.history.priority)
+            rest ^= bits
+        return rest
 
     def lease_reserves(
         self,
@@ -249,6 +269,7 @@ class ProposedAppend:
     terms: LeaseTerms | None  # None if it needs classification, or is in a transaction
     decompressed_bytes: int | None  # None if no consumer needed to know
     granted_records: int = 0  # leased by the Append itself
+    granted_leases: int = 0
 
     def lease(self, leases: LeaseBuilder, base_offset: int, position: int) -> int:
         """Leases records from `position` on, and returns the position after them."""
@@ -278,6 +299,10 @@ class PendingAppends:
     @property
     def records(self) -> int:
         return sum(append.record_count for append in self._appends)
+
+    @property
+    def leases(self) -> int:
+        return sum(append.granted_leases for append in self._appends)
 
     def add(self, append: ProposedAppend) -> None:
         self._appends.append(append)

@@ -124,13 +124,16 @@ class LengthLimit:
         unleased = self._queue.backlog_records(self._reader.store.machine.stable_offset)
         return unleased - self._queue.waiting_records + backlog.due_records
 
-    def exceeds(self, backlog: BacklogIndex, rules: QueueRules, *, divisor: int = 1) -> bool:
-        """Returns whether the queue may be longer than this fraction of its limit."""
-        records_max = rules.length_max
-        bytes_max = rules.length_bytes_max
-        if records_max is not None and divisor * self.ready_records(backlog) > records_max:
+    def exceeds(self, backlog: BacklogIndex, rules: QueueRules, *, returning: int = 0) -> bool:
+        """Returns whether the queue may be longer than its limit, with so many `returning` records
+        of the average size added."""
+        ready = self.ready_records(backlog)
+        if rules.length_max is not None and ready + returning > rules.length_max:
             return True
-        return bytes_max is not None and divisor * self._bytes.total > bytes_max
+        if rules.length_bytes_max is None:
+            return False
+        returning_bytes = returning * self._bytes.total // max(1, ready)
+        return self._bytes.total + returning_bytes > rules.length_bytes_max
 
     def evict(
         self,

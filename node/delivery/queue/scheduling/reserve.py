@@ -142,9 +142,14 @@ class Reserve:
         """Removes the oldest lease, and returns its id and its estimated bytes."""
         return self.leases.popleft()
 
-    def begin_return(self) -> bool:
-        """Stops leasing ahead, and returns whether an update is now needed to release leases."""
-        self.ahead.stop()
+    def begin_return(self, *, refills: bool = False) -> bool:
+        """Returns whether an update is now needed to release leases. Unless the reserve `refills`
+        after that, the rate has to be measured again."""
+        if refills:
+            self.ahead.halve()
+            self._size_for_rate = 0
+        else:
+            self.ahead.stop()
         if self.is_returning or not self.is_in_use:
             return False
         self.is_returning = True

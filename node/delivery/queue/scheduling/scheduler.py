@@ -39,14 +39,15 @@ from node.delivery.queue.scheduling.classification import (
 )
 from node.delivery.queue.scheduling.consumers import ConsumerSelector, Supply
 from node.delivery.queue.scheduling.isolation import SuspectIsolation
-from node.delivery.queue.scheduling.lease_ahead import AheadRecalls
+from node.delivery.queue.scheduling.lease_ahead import AheadRecalls, ahead_records_max
 from node.delivery.queue.scheduling.lease_builder import (
     LeaseBuilder,
     PendingAppends,
     ProposedAppend,
 )
 from node.delivery.queue.scheduling.length_limit import LengthLimit, RequeueGrace
-from node.delivery.queue.scheduling.reserve import Reserve
+from node.delivery.queue.scheduling.requeues import RequeuedRow, Requeues, rows_at_head
+from node.delivery.queue.scheduling.reserve import Reserve, count_acknowledged
 from node.delivery.queue.scheduling.terms import LeaseTerms, priority_range, terms_of
 from node.delivery.queue.targeting.group_keys import GroupKeys
 from node.delivery.queue.targeting.targeting import Targeting
@@ -92,6 +93,7 @@ class UpdatePlan:
     evicted: tuple[Eviction, ...] = ()
     late_acks: Mapping[int, int] = field(default_factory=dict)  # bits that leave waiting rows
     leased_rows: dict[int, None] = field(default_factory=dict)
+    leases_requeued: bool = False  # it leases all records again that its entry requeues
     granted_before: int = 0  # the selector's count of granted records when the update began
     capacity: int = 0  # how many more records the queue may have on lease
     lacks_allowance: bool = False  # it has leased all that a pause or a rate limit allowed
@@ -237,6 +239,7 @@ class LeaseScheduler:
         is_reclaiming: bool = False,
         returning: Iterable[int] = (),
         reserves: Sequence[tuple[Reserve, AttachedConsumer]] = (),
+        requeues: Requeues | None = None,
     ) -> UpdatePlan:
         """Plans the entry at `index`, which also carries the acknowledgements in `settled`.
 
@@ -263,18 +266,14 @@ class LeaseScheduler:
             elif is_synced and not is_reclaiming:
                 leases = self._prepare_leasing(consumers, settings, index)
                 self._free_capacity(leases, settings, settled)
-                self._fill_plan(leases, now_ms, settings, deque(reserves))
+                self._fill_plan(leases, now_ms, settings, deque(reserves), requeues)
             plan.is_partial |= bool(plan.sorted) or backlog.has_work or is_reclaiming
             plan.is_partial |= self.groups.are_seen and backlog.groups is None
             if self._queue.waiting:
                 self._continue_expiry()
             plan.has_more_work |= plan.is_partial
         except NotCached as miss:
-            plan.miss = miss
-            plan.is_partial = True
-            plan.has_more_work = False
-            if miss.is_store_down and leases is not None:
-                self._enforce_without_store(settings, leases, now_ms)
+            self._stop_at_miss(miss, leases, settings, now_ms)
         except (CorruptRow, CorruptEntry) as error:
             plan.stop_at(error)
         if leases is not None:
@@ -305,6 +304,50 @@ class LeaseScheduler:
         if self.groups.has_unread_leases:
             self._find_inherited_groups()
         return plan
+
+    def _renew_for(
+        self, requeues: Requeues, consumers: ConsumerSelector, index: int
+    ) -> Sequence[RequeuedRow]:
+        """Returns the requeued rows if this entry may lease them, and then renews their credit.
+        Otherwise that credit would go to later records."""
+        queue = self._queue
+        settings = self.groups.settings
+        if self.targeting.is_in_use or self.groups.are_seen or self.isolation.is_active:
+            return ()
+        if self.backlog.suspects or self._may_evict(sum(requeues.returned[2::5]), settings):
+            return ()
+        first_row_id = queue.next_id + self._appends.leases
+        rows = rows_at_head(requeues.returned, first_row_id, queue, self.backlog, settings)
+        counted: dict[int, int] = {}
+        for consumer, ended in requeues.renewals if rows else ():
+            if records := count_acknowledged(queue.leases, consumer.number, ended, counted):
+                consumers.renew(consumer, index, records)
+        return rows
+
+    def _may_evict(self, requeued: int, settings: QueueSettings) -> bool:
+        """Returns whether the queue may drop requeued records. A quorum queue spares them."""
+        rules = settings.rules
+        if rules is None or not rules.drops_head or settings.is_quorum:
+            return False
+        return self._length.exceeds(self.backlog, rules, returning=requeued)
+
+    def _lease_requeued(self, leases: LeaseBuilder, requeues: Requeues) -> None:
+        if not (requeued := self._renew_for(requeues, leases.consumers, leases.index)):
+            return
+        leases.add_available(sum(row.bits.bit_count() for _, row in requeued))
+        for row_id, row in requeued:
+            if leases.lease_requeued(self._reader.find(row.base_offset), row_id, row):
+                return
+        self.plan.leases_requeued = True
+
+    def _stop_at_miss(
+        self, miss: NotCached, leases: LeaseBuilder | None, settings: QueueSettings, now_ms: int
+    ) -> None:
+        self.plan.miss = miss
+        self.plan.is_partial = True
+        self.plan.has_more_work = False
+        if miss.is_store_down and leases is not None:
+            self._enforce_without_store(settings, leases, now_ms)
 
     def _prepare_leasing(
         self, consumers: ConsumerSelector, settings: QueueSettings, index: int
@@ -415,12 +458,12 @@ class LeaseScheduler:
         self, consumers: ConsumerSelector, append: Append, settings: QueueSettings, *, index: int
     ) -> list[int]:
         """Returns the leases to attach to an Append that is about to be proposed at `index`, and
-        adds their terms to it. Dead letters get none, but the present credit is noted for them."""
+        adds their terms to it."""
         self.groups.settings = settings
         grants: list[int] = []
         lowest, highest = priority_range(append.features, append.columns, settings)
         self.recalls.offered(highest)
-        if append.origin or examines_records(settings) or self.targeting.needs_updates:
+        if examines_records(settings) or self.targeting.needs_updates:
             self._appends.is_caught_up = False
         else:
             terms = self._terms_of(append, highest, settings) if lowest == highest else None
@@ -460,6 +503,7 @@ class LeaseScheduler:
             if self.allowance is not None:
                 leases.restrict(self.allowance)
             proposed.granted_records = proposed.lease(leases, 0, 0)
+            proposed.granted_leases = leases.count
             budget.spend_ahead(leases.count / _LEASES_PER_TURN)
             for session, lease_ms, _, first, count in zip(*[iter(leases.granted)] * 5, strict=True):
                 grants += (self._queue.number, session, lease_ms, first, count)
@@ -520,17 +564,24 @@ class LeaseScheduler:
             leases.capacity += sum(bits.bit_count() for bits in leaving.values())
 
     def _fill_plan(
-        self, leases: LeaseBuilder, now_ms: int, settings: QueueSettings, reserves: _Reserves
+        self,
+        leases: LeaseBuilder,
+        now_ms: int,
+        settings: QueueSettings,
+        reserves: _Reserves,
+        requeues: Requeues | None,
     ) -> None:
-        """Plans the steps of an update, in this order: expired rows, the length limit, ready rows,
-        promotions, the records at the cursor, and those of Appends in flight. Suspects come
-        before or after the other records."""
+        """Plans the steps of an update, in this order: requeues, expired rows, the length limit,
+        ready rows, promotions, the records at the cursor, and those of Appends in flight. Suspects
+        come before or after the other records."""
         queue = self._queue
         backlog = self.backlog
         plan = self.plan
         end = self._store.machine.stable_offset
         if self.allowance is not None:
             leases.restrict(self.allowance)
+        if requeues is not None:
+            self._lease_requeued(leases, requeues)
         if queue.waiting:
             self._drop_expired(settings)
         if self.is_closed:
@@ -629,7 +680,7 @@ class LeaseScheduler:
         backlog = self.backlog
         plan = self.plan
         is_head_needed = leases.is_open or rules.drops_head or self.targeting.needs_updates
-        if rules.has_length_limit and self._length.exceeds(backlog, rules, divisor=2):
+        if rules.has_length_limit and self._is_full_with_ahead(settings, rules):
             self.recalls.request()
         # Most quorum queues never see a priority, and must not wait for a scan of their backlog.
         has_priorities = rules.priority_max or (
@@ -663,6 +714,12 @@ class LeaseScheduler:
         if not grace.records:
             self._evict(self._length, settings, leases.taken)
         return True
+
+    def _is_full_with_ahead(self, settings: QueueSettings, rules: QueueRules) -> bool:
+        """Returns whether the records that are leased ahead may hide that the queue is too long."""
+        queue = self._queue
+        ahead = min(queue.leased_records, len(queue.sessions) * ahead_records_max(settings))
+        return self._length.exceeds(self.backlog, rules, returning=ahead)
 
     def _measure_in_background(self, rules: QueueRules) -> bool:
         """Continues to measure a deep backlog. Returns whether its size is still unknown, so that

@@ -96,6 +96,13 @@ class TtlReview:
             self._pending.setdefault(row_id, _Scope.UNCHANGED)
             self._may_find_expired = True
 
+    def is_unexpired(self, row: Waiting, now_ms: int) -> bool:
+        """Returns whether no record of a returning row has expired, even if the TTL has changed."""
+        expires_at_ms = row.history.expires_at_ms
+        if not expires_at_ms:
+            return not self._is_by_policy
+        return expires_at_ms > now_ms and row.base_offset >= self._changed_at_offset
+
     def claim_update(self) -> bool:
         """Counts an update, and returns whether it goes to the review instead of leasing."""
         self._updates += 1

@@ -128,7 +128,7 @@ class ConsumeSession(ConsumerSession):
             answers.acknowledged(has_unanswered=bool(self._settlements.unanswered))
         else:
             answers.interrupt()
-        if self._settlements.send(plan, is_ack=is_ack, may_defer=may_defer):
+        if self._settlements.send(plan, by_link=is_ack, may_defer=may_defer):
             answers.expect_delivery()
 
 

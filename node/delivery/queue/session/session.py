@@ -184,6 +184,9 @@ class QueueSession:
     def partitions(self) -> list[int]:
         return list(self._partitions)
 
+    def last_lease_id(self, partition: int) -> int:
+        return self._partitions[partition].lease_id
+
     def is_quiet(self, partition: int, *, held: int) -> bool:
         """Returns whether the leader has no credit, and has leased no more than `held` records."""
         credit = self.window.credits.get(partition)

@@ -1,8 +1,8 @@
 """Sends the settlements of one queue session, and tracks them until they are answered.
 
 An acknowledgement travels over the session's link to the leader, where it can also renew credit.
-Other settlements are forwarded as separate calls (settlements.py). So is an acknowledgement whose
-link fails or does not answer, since repeating one is harmless.
+So do the requeues and rejections of a shared session. Other settlements are forwarded as separate
+calls (settlements.py), like those whose link fails or does not answer. Repeating one is harmless.
 
 A `SettlementPlan` divides a request by partition, into *rounds* that are sent one after
 another. A leader may *defer* an acknowledgement whose result nobody awaits, so that it shares a log
@@ -56,10 +56,10 @@ class SettlementSender:
         self._is_stopped = True
 
     def send(
-        self, plan: SettlementPlan, *, is_ack: bool, may_defer: bool = False, delay_s: float = 0
+        self, plan: SettlementPlan, *, by_link: bool, may_defer: bool = False, delay_s: float = 0
     ) -> bool:
-        """Sends acknowledgements over the links, where they can carry credit, and forwards other
-        settlements after `delay_s`. Returns whether a delivery is known to follow at once.
+        """Sends a plan `by_link`, so that it can carry credit, or else forwards it after
+        `delay_s`. Returns whether a delivery is known to follow at once.
 
         The caller must limit how many plans are unanswered.
         """
@@ -70,7 +70,7 @@ class SettlementSender:
         self._last_number += 1
         number = self._last_number
         self.unanswered[number] = plan
-        if is_ack and self._fits_links(plan):
+        if by_link and self._fits_links(plan):
             return self._send_over_links(number, plan, may_defer)
         self.tasks.start(self._forward(number, plan, delay_s), name="settle")
         return False

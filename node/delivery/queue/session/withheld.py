@@ -74,4 +74,4 @@ class WithheldDeliveries:
                 self._send(partition, request, _REPEAT_DELAY_S)
 
         plan = SettlementPlan.of_request(partition, request, answered)
-        self._settlements.send(plan, is_ack=False, delay_s=delay_s)
+        self._settlements.send(plan, by_link=False, delay_s=delay_s)

@@ -18,12 +18,13 @@ from typing import cast
 from node.base.accounts import total_account
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused
+from node.delivery.push.replicated import BufferCount
 from node.delivery.push.source import ConsumerOptions, LeasingSource, MessageSource, PushReceiver
 from node.delivery.push.sources import ReplicatedSources
 from node.messaging.queues.handle import deletion_refusal
 from node.messaging.queues.replicated.declarations import QueueDeclarations
 from node.messaging.queues.replicated.directory import NamedQueue
-from node.messaging.queues.replicated.views import BrokerCall, QueueViews
+from node.messaging.queues.replicated.views import BrokerCall, QueueViews, count_as_ready
 from node.messaging.queues.spec import QueueChange, QueueSpec
 from node.store.metadata.partition_router import PartitionOperation, PartitionRouter
 from node.store.metadata.policies.active_controls import active_controls
@@ -42,6 +43,7 @@ from quorumq.v1.admin_pb2 import PLACEMENT_SHARED
 
 _GONE = frozenset({"SUBSCRIPTION_NOT_FOUND", "TOPIC_NOT_FOUND"})
 # A deletion without conditions waits this long for the queue's leaders, which outlasts an election.
+_BUFFER_COUNTS_MAX = 2  # The buffer is then given back, which always allows an exact count.
 _LAST_COUNT_TIMEOUT_S = 5.0
 
 Counting = PartitionOperation[CountQueueRequest, pb.QueueInfo]
@@ -185,9 +187,27 @@ class ReplicatedQueue:
         return await self._counted(self._services.views.count, request, call, deadline)
 
     async def describe(self, call: Call, *, renew: bool) -> pb.QueueInfo | None:
-        if renew:  # Monitoring must not interrupt the leasing ahead.
-            await self.quiesce()
-        return await self.count(call, Deadline.of(call), renew=renew)
+        """With `renew`, the messages that this node has leased ahead count as ready."""
+        if not renew:  # Monitoring must not interrupt the leasing ahead.
+            return await self.count(call, Deadline.of(call), renew=False)
+        for _ in range(_BUFFER_COUNTS_MAX):
+            if (source := self._services.sources.only_source(self.subscription_id)) is None:
+                break
+            buffer = await source.count_buffer()
+            info = await self._count_with(buffer, call)
+            if info is None or source.is_valid(buffer):
+                return info
+        await self.quiesce()
+        return await self.count(call, Deadline.of(call), renew=True)
+
+    async def _count_with(self, buffer: BufferCount, call: Call) -> pb.QueueInfo | None:
+        request = CountQueueRequest(
+            renew=True, buffering_session_id=buffer.session_id, last_lease_id=buffer.last_lease_id
+        )
+        info = await self._counted(self._services.views.count, request, call, Deadline.of(call))
+        if info is not None:
+            count_as_ready(info, buffer.records)
+        return info
 
     async def has_more_for(self, source: MessageSource, receiver: PushReceiver) -> bool:
         """Also counts the messages that the leader has leased but the source has yet to get."""

@@ -136,7 +136,10 @@ class QueueViews:
             return await _counts_of_session(leader, request.session_id)
         if request.is_poll:
             local.pulls.add(request.subscription_id)
-        return await _counts(local, leader, renew=request.renew, is_poll=request.is_poll)
+        info = await _counts(local, leader, renew=request.renew, is_poll=request.is_poll)
+        if request.buffering_session_id:
+            count_as_ready(info, _unreceived_records(leader.queue, request))
+        return info
 
     async def _claim(self, local: LocalReplica, request: CountQueueRequest) -> pb.QueueInfo:
         if self._is_read_only(local):
@@ -235,6 +238,20 @@ def leader_counts(
         withheld_messages=blocking.withheld_records if blocking else None,
         blocking_transaction_id=blocking.transaction_id if blocking else None,
     )
+
+
+def _unreceived_records(queue: Queue, request: CountQueueRequest) -> int:
+    number = queue.session_numbers.get(request.buffering_session_id)
+    lease_ids = () if number is None else queue.leases_of[number]
+    unreceived = (lease_id for lease_id in lease_ids if lease_id > request.last_lease_id)
+    return sum(queue.leases[lease_id].bits.bit_count() for lease_id in unreceived)
+
+
+def count_as_ready(info: pb.QueueInfo, records: int) -> None:
+    """Moves records from the unacknowledged to the ready ones, or back if the number is below 0."""
+    records = max(-info.ready_messages, min(records, info.unacknowledged_messages))
+    info.ready_messages += records
+    info.unacknowledged_messages -= records
 
 
 def stored_counts(local: LocalReplica, queue: Queue) -> pb.QueueInfo:
