@@ -4,14 +4,26 @@ from __future__ import annotations
 
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
+from enum import Enum, auto
 
-from bench.compare.amqp_driver import AmqpDriver
+from bench.cluster import ClusterFailed
+from bench.compare.amqp_driver import AmqpDriver, DrivenQueue, RabbitmqAmqpNodes
 from bench.compare.amqp_workloads import UNCONFIRMED_MAX
 from bench.compare.driver import NamedDriver
 from bench.compare.patterns.sizes import SIZES, UNIT, Size
 from bench.compare.workloads import ComparedWorkload, WorkerDrain
 
+_DECLARATIONS_MAX = 100
 _SHORT_BACKLOG = 1_900  # It stays below the length limit of a `short` queue.
+
+
+class _OtherQueue(Enum):
+    """Where the second queue of a pattern is led. quorumq starts with a Raft group on each node, so
+    two queues with one leader are in one group. RabbitMQ leads all queues on its client's node."""
+
+    NONE = auto()
+    SAME_NODE = auto()
+    OTHER_NODE = auto()
 
 
 @dataclass(frozen=True)
@@ -23,7 +35,7 @@ class _Pattern:
     command: str
     kind: str = ""
     has_backlog: bool = True
-    has_other_queue: bool = False
+    other: _OtherQueue = _OtherQueue.NONE
 
 
 _PATTERNS = (
@@ -34,7 +46,7 @@ _PATTERNS = (
         "Reject until the dead letter arrives",
         "dead-letter",
         "dead-lettered",
-        has_other_queue=True,
+        other=_OtherQueue.OTHER_NODE,
     ),
     _Pattern("length-limit", "Workers under a length limit", "consume", "short"),
     _Pattern("single-active", "Single active consumer", "consume", "single-active"),
@@ -43,9 +55,15 @@ _PATTERNS = (
     _Pattern("commit-ack", "Transaction with an ack", "commit-ack"),
     _Pattern(
         "commit-forward",
-        "Transaction with an ack and a publish",
+        "Transaction with an ack and a publish, in one Raft group",
         "commit-forward",
-        has_other_queue=True,
+        other=_OtherQueue.SAME_NODE,
+    ),
+    _Pattern(
+        "commit-across",
+        "Transaction with an ack and a publish, in two Raft groups",
+        "commit-forward",
+        other=_OtherQueue.OTHER_NODE,
     ),
     _Pattern("request", "Request with direct reply-to", "request", has_backlog=False),
     _Pattern("reopen", "Open and close a consumer", "reopen", has_backlog=False),
@@ -68,10 +86,7 @@ class _AmqpPattern(WorkerDrain):
         flags = {"messages": per_pass, "bytes": self._size.body_bytes}
         timed, seconds = 0, 0.0
         async with AsyncExitStack() as stack:
-            other = ""
-            if pattern.has_other_queue:
-                other = (await stack.enter_async_context(driver.queue())).name
-            queue = await stack.enter_async_context(driver.queue(kind=pattern.kind, other=other))
+            queue, other = await self._declare(driver, stack)
             for _ in range(jobs // per_pass):
                 if pattern.has_backlog:
                     await queue.run("publish", window=UNCONFIRMED_MAX, **flags)
@@ -83,6 +98,19 @@ class _AmqpPattern(WorkerDrain):
                 timed += report.messages
                 seconds += report.seconds
         return timed, seconds
+
+    async def _declare(self, driver: AmqpDriver, stack: AsyncExitStack) -> tuple[DrivenQueue, str]:
+        """Returns the pattern's queue, and the name of its other queue if it has one."""
+        kind, wanted = self._pattern.kind, self._pattern.other
+        if wanted is _OtherQueue.NONE:
+            return await stack.enter_async_context(driver.queue(kind=kind)), ""
+        other = await stack.enter_async_context(driver.queue())
+        for _ in range(_DECLARATIONS_MAX):
+            queue = await stack.enter_async_context(driver.queue(kind=kind, other=other.name))
+            found = _OtherQueue.SAME_NODE if queue.url == other.url else _OtherQueue.OTHER_NODE
+            if found is wanted or isinstance(driver.nodes, RabbitmqAmqpNodes):
+                return queue, other.name
+        raise ClusterFailed(f"{driver.name} does not place two queues as {self.name} needs")
 
 
 def amqp_patterns() -> list[ComparedWorkload]:
