@@ -60,6 +60,14 @@ def test_the_subscribers_of_an_sns_topic_get_each_message_once_and_in_order(seed
         assert report.facts[fact] > 0 or report.facts["rolling upgrade"]
 
 
+@pytest.mark.parametrize("seed", tiered(range(20), quick=0, longer=1))
+def test_a_queue_obeys_its_pauses_and_its_rate_limit(seed):
+    report = run_seed(seed, "pauses")
+    assert report.failure() == ""
+    is_disturbed = report.facts["rolling upgrade"] or any("fault" in one for one in report.facts)
+    assert report.facts["queue paused"] > 0 or is_disturbed
+
+
 @pytest.mark.parametrize("seed", tiered(range(40), quick=0, longer=1))
 def test_the_messages_of_a_deployment_end_where_its_configuration_permits(seed):
     report = run_seed(seed, "deployments")
