@@ -26,7 +26,6 @@ from node.api.destinations.directory import (
     DEAD_LETTER_QUEUE,
     DIRECT_SUFFIX,
     DURABLE_PREFIX,
-    QUEUE_SUFFIX,
     DestinationDirectory,
     Subscriber,
     is_pattern,
@@ -34,10 +33,15 @@ from node.api.destinations.directory import (
     subscriber_of,
     with_further_word,
 )
+from node.api.destinations.queue_specs import (
+    STORAGE,
+    queue_spec,
+    subscription_config_for,
+)
 from node.api.destinations.temporary_topic import TemporaryTopic
 from node.api.queues.consuming import ConsumingApi, FollowingApi
 from node.api.queues.named_queues import NamedQueueApi
-from node.base.records.ingest import BYTES_LIMIT, FEATURES, PRIORITY_MAX, BatchLimits
+from node.base.records.ingest import FEATURES, PRIORITY_MAX, BatchLimits
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
 from node.messaging.live.service import LiveFanOut
@@ -45,7 +49,7 @@ from node.messaging.queues.following.readers import TopicReaders
 from node.messaging.queues.handle import QueueHandle
 from node.messaging.queues.replicated.directory import NamedQueue
 from node.messaging.queues.service import NamedQueues
-from node.messaging.queues.spec import QueueSpec, stream_spec
+from node.messaging.queues.spec import QueueSpec
 from node.messaging.queues.transient.directory import reply_target
 from node.messaging.queues.transient.owner import QueueLocked, QueueOwner
 from node.messaging.queues.transient.queue import ExclusiveQueue
@@ -84,12 +88,6 @@ __all__ = [
 # A subscriber that is not durable may fall this far behind.
 TOPIC_RETENTION_MS = 3_600_000
 _ATTEMPTS_MAX = 5  # if other callers create or delete the destination meanwhile
-# The deduplication window can be short, as a client resends as soon as it has lost its node.
-_STORAGE = pb.TopicConfig(record_bytes_max=BYTES_LIMIT, dedup_window_ms=600_000)
-# As in ActiveMQ, messages that are not persistent are dropped instead of being dead-lettered.
-_DEAD_LETTER_SELECTOR = (
-    f"JMSDeliveryMode = 'PERSISTENT' OR JMSDestination = 'queue://{DEAD_LETTER_QUEUE}'"
-)
 
 
 class SendTarget(NamedTuple):
@@ -568,7 +566,7 @@ class DestinationApi:
         if (topic := self.directory.topic(context.namespace, name)) is not None:
             return topic
         config = pb.TopicConfig(retention_ms=TOPIC_RETENTION_MS, retention_keeps_backlog=True)
-        config.MergeFrom(_STORAGE)
+        config.MergeFrom(STORAGE)
         await self.catch_up(context, is_thorough=True)
         for _ in range(_ATTEMPTS_MAX):
             if (topic := self.directory.topic(context.namespace, name)) is not None:
@@ -638,40 +636,10 @@ def _seeing(topic: str, subscription: str | None = None) -> Permission:
     return Permission(Action.DESCRIBE, topic, subscription, via_subscription=subscription is None)
 
 
-def _subscription_config(
-    name: str, settings: QueueConfig | None = None, *, has_groups: bool
-) -> pb.SubscriptionConfig:
-    """Builds a queue's config. ActiveMQ's defaults go into its policy rather than its declaration,
-    so that an AMQP client's plain declaration of the queue still matches."""
-    policy = QueueConfig(priority_max=PRIORITY_MAX)
-    declared = QueueConfig(durable=True, message_groups=has_groups)
-    if settings is not None and name != DEAD_LETTER_QUEUE:  # That has other clients' messages.
-        declared.MergeFrom(settings)
-    if declared.HasField("priority_max"):
-        policy.ClearField("priority_max")
-    if name != DEAD_LETTER_QUEUE and not declared.HasField("dead_letter_exchange"):
-        policy.dead_letter_exchange = DEFAULT_EXCHANGE
-        policy.dead_letter_routing_key = DEAD_LETTER_QUEUE
-    config = subscription_config_of(declared, policy)
-    if name == DEAD_LETTER_QUEUE:
-        config.selector = _DEAD_LETTER_SELECTOR
-    return config
-
-
-def queue_spec(
-    name: str, context: RequestContext, settings: QueueConfig | None = None
-) -> QueueSpec:
-    if settings is not None and settings.stream and name != DEAD_LETTER_QUEUE:
-        return stream_spec(settings, _STORAGE)
-    config = _subscription_config(name, settings, has_groups=True)
-    spare = context.queue_key(name + QUEUE_SUFFIX)
-    return QueueSpec(subscription_config=config, topic_config=_STORAGE, spare_topic=spare)
-
-
 def _holding_spec(topic: Topic) -> QueueSpec:
     policy = QueueConfig(length_max=0, dead_letter_exchange=HOLDING_EXCHANGE)
     storage = pb.TopicConfig()
-    storage.CopyFrom(_STORAGE)
+    storage.CopyFrom(STORAGE)
     if topic.replication_factor > REPLICATION_FACTOR:
         storage.replication_factor = topic.replication_factor
     return QueueSpec(
@@ -685,7 +653,7 @@ def _subscriber_spec(
     subscriber: Subscriber, topic: str, start: StartPosition, settings: QueueConfig | None = None
 ) -> QueueSpec:
     is_durable = subscriber.name.startswith(DURABLE_PREFIX)
-    config = _subscription_config(subscriber.name, settings, has_groups=not is_durable)
+    config = subscription_config_for(subscriber.name, settings, has_groups=not is_durable)
     if subscriber.selector:
         config.selector = subscriber.selector
     return QueueSpec(

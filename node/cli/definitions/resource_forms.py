@@ -16,6 +16,7 @@ from copy import deepcopy
 from typing import Any
 
 from node.api.context import RequestContext
+from node.api.destinations.queue_specs import queue_spec as jms_spec
 from node.api.provisioning import rules
 from node.cli.definitions.document import Document, Fields, Value, written
 from node.messaging.queues.replicated.directory import SUBSCRIPTION
@@ -193,10 +194,7 @@ def _usual_queue(kind: str, namespace: str, name: str, config: QueueConfig, sqs:
     if kind == "sqs":
         spec = _sqs_spec(namespace, name, sqs)
     elif kind == "jms":
-        # This module imports most of the broker, and only JMS queues need it.
-        from node.api.destinations.calls import queue_spec
-
-        spec = queue_spec(name, RequestContext(), config)
+        spec = jms_spec(name, RequestContext(), config)
     else:
         spec = spec_of(DeclareQueueRequest(config=config))
     queue = Resource(
