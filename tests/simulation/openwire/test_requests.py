@@ -154,3 +154,20 @@ async def test_consumers_with_ever_new_selectors_get_only_their_own_replies(clus
     left = await (await sender.consume(REPLIES)).rest()
     unread = [f"{name}{number}" for name in "abc" for number in range(2, 15, 3)]
     assert sorted(map(text_of, left)) == sorted([*unread, "for nobody"])
+
+
+@with_openwire
+async def test_a_new_match_goes_to_the_preferred_consumer_and_overtakes_no_earlier_one(cluster):
+    client = await cluster.connect()
+    ordinary = await client.consume(REPLIES, 1, selector="n > 0")
+    preferred = await client.consume(REPLIES, 1, selector="n < 9", priority=5)
+    for number in range(1, 6):
+        await asyncio.sleep(0.1)
+        await client.send(REPLIES, str(number), properties={"n": number})
+    held = await preferred.rest()
+    assert [text_of(one) for one in held + await ordinary.rest()] == ["1", "2"]
+    for number in range(3, 9):
+        preferred.ack(held)
+        await client.send(REPLIES, str(number + 3), properties={"n": 1})
+        held = await preferred.take(1)
+        assert text_of(held[0]) == str(number)

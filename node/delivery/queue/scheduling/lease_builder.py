@@ -101,10 +101,12 @@ class LeaseBuilder:
             records = min(batch_records, self.capacity) if self._is_restricted else batch_records
         return min(records, by_bytes)
 
-    def lease_range(self, first: int, count: int, size_bytes: int, terms: LeaseTerms) -> None:
+    def lease_range(
+        self, consumer: AttachedConsumer, first: int, count: int, size_bytes: int, terms: LeaseTerms
+    ) -> None:
         """Leases records at the cursor that are known to fit."""
         self._add_terms(first, terms)
-        session, lease_ms = self._charge(self.consumers.current, count, size_bytes)
+        session, lease_ms = self._charge(consumer, count, size_bytes)
         self.granted += (session, lease_ms, _CURSOR, first, count)
 
     def lease_new(self, stored: RecordRow, first: int, removed: int, terms: LeaseTerms) -> int:
@@ -281,7 +283,8 @@ class ProposedAppend:
             if size is None or not fits_whole(size, self.record_count, limits):
                 break
             count = min(end - position, leases.records_max(consumer, size, self.record_count))
-            leases.lease_range(position, count, count * size // self.record_count, self.terms)
+            size_bytes = count * size // self.record_count
+            leases.lease_range(consumer, position, count, size_bytes, self.terms)
             position += count
         return position
 

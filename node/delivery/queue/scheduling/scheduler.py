@@ -50,6 +50,7 @@ from node.delivery.queue.scheduling.requeues import RequeuedRow, Requeues, rows_
 from node.delivery.queue.scheduling.reserve import Reserve, count_acknowledged
 from node.delivery.queue.scheduling.terms import LeaseTerms, priority_range, terms_of
 from node.delivery.queue.targeting.group_keys import GroupKeys
+from node.delivery.queue.targeting.new_records import waiting_consumer
 from node.delivery.queue.targeting.targeting import Targeting
 from node.log.produce.overflow import Overflow
 from node.log.read.request import ReceiveLimits
@@ -463,8 +464,11 @@ class LeaseScheduler:
         grants: list[int] = []
         lowest, highest = priority_range(append.features, append.columns, settings)
         self.recalls.offered(highest)
-        if examines_records(settings) or self.targeting.needs_updates:
+        if examines_records(settings):
             self._appends.is_caught_up = False
+        elif self.targeting.needs_updates:
+            self._appends.is_caught_up = False
+            grants = self._grant_selected(consumers, append, highest, index)
         else:
             terms = self._terms_of(append, highest, settings) if lowest == highest else None
             grants = self._grant(consumers, append, terms, index)
@@ -504,14 +508,37 @@ class LeaseScheduler:
                 leases.restrict(self.allowance)
             proposed.granted_records = proposed.lease(leases, 0, 0)
             proposed.granted_leases = leases.count
-            budget.spend_ahead(leases.count / _LEASES_PER_TURN)
-            for session, lease_ms, _, first, count in zip(*[iter(leases.granted)] * 5, strict=True):
-                grants += (self._queue.number, session, lease_ms, first, count)
-            if leases.grant_terms:
-                _, priority, expires_at_ms = leases.grant_terms[:3]  # All leases have these terms.
-                append.grant_terms += (self._queue.number, priority, expires_at_ms)
-            self.recalls.leased(leases.priority_min)
+            grants = self._attach(leases, append)
         appends.add(proposed)
+        return grants
+
+    def _grant_selected(
+        self, consumers: ConsumerSelector, append: Append, priority: int, index: int
+    ) -> list[int]:
+        """Leases a single record to a consumer with a selector, if no other competes for it."""
+        has_rivals = consumers or consumers.priority_min or self.isolation.is_active
+        is_restricted = self.allowance is not None or self._store.machine.redrives.departing
+        if has_rivals or is_restricted or self._reader.budget.is_exhausted:
+            return []
+        if (consumer := waiting_consumer(self.targeting, append)) is None:
+            return []
+        terms = self._terms_of(append, priority, self.groups.settings)
+        leases = self._lease_builder(consumers, index, 1)
+        if terms is None or leases.capacity <= 0:
+            return []
+        leases.lease_range(consumer, 0, 1, len(append.batch), terms)
+        return self._attach(leases, append)
+
+    def _attach(self, leases: LeaseBuilder, append: Append) -> list[int]:
+        """Returns the leases as `Append.grants`, and adds their terms to the Append."""
+        grants: list[int] = []
+        self._reader.budget.spend_ahead(leases.count / _LEASES_PER_TURN)
+        for session, lease_ms, _, first, count in zip(*[iter(leases.granted)] * 5, strict=True):
+            grants += (self._queue.number, session, lease_ms, first, count)
+        if leases.grant_terms:
+            _, priority, expires_at_ms = leases.grant_terms[:3]  # All leases have these terms.
+            append.grant_terms += (self._queue.number, priority, expires_at_ms)
+        self.recalls.leased(leases.priority_min)
         return grants
 
     def _current_backlog(self, settings: QueueSettings) -> BacklogIndex:

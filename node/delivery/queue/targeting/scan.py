@@ -128,6 +128,10 @@ class SelectorScan:
             return True
         return not self.matches.has_many_rows and self.matches.count() < _MATCHES_AHEAD_MAX
 
+    def selects(self, values: Values) -> bool:
+        """Evaluates the selector for a record that is not available yet."""
+        return self._compiled().selector.selects(values)
+
     def catch_up(self, records: Sequence[NewRecord]) -> list[int]:
         """Evaluates the result of `records_from(position)` for about a millisecond, and adds the
         rest to `unexamined`. Returns the rows in which it has found matches."""
