@@ -37,3 +37,6 @@ async def test_the_query_counts_the_records_that_workers_could_work_on(tmp_path)
 
         await client.settle([held.receipt], "dead_letter")
         await until_none(lambda: differs_from(5))
+
+        await client.admin.alter_subscription("orders", "billing", paused=True)
+        await until_none(lambda: differs_from(0))
