@@ -127,3 +127,4 @@ LINKED_REQUEUES: Final = 30  # Leaders take requeues on a link, and count the le
 DELIVERY_CONTROLS: Final = 30  # A queue can be paused, and its deliveries limited to a rate.
 PROTECTION: Final = 30  # The catalog refuses to delete a protected topic or subscription.
 ATOMIC_ENTRIES: Final = 30  # One entry of a shared group can commit a whole transaction.
+EXEMPT_GROUPS_TOPIC: Final = 30  # The partitions of Kafka groups may exceed the limits.

@@ -42,14 +42,22 @@ from cluster.controller.tables import Tables
 
 
 def refuse_groups(
-    tables: Tables, *, partitions: int, replication_factor: int, assignment: tuple[int, ...]
+    tables: Tables,
+    *,
+    partitions: int,
+    replication_factor: int,
+    assignment: tuple[int, ...],
+    is_limited: bool = True,
 ) -> CatalogRefused | None:
-    """Validates the arguments of `create_groups`. Returns the rejection, or None."""
-    if tables.partition_count + partitions > PARTITIONS_MAX:
+    """Validates the arguments of `create_groups`. Returns the rejection, or None. Without
+    `is_limited`, the groups may exceed the cluster's limits on partitions and replicas."""
+    if is_limited and tables.partition_count + partitions > PARTITIONS_MAX:
         return _refused(
             CatalogReason.QUOTA, f"the cluster can have {PARTITIONS_MAX} partitions at most"
         )
-    refused = refuse_replication(tables, replication_factor, added=len(assignment))
+    refused = refuse_replication(
+        tables, replication_factor, added=len(assignment) if is_limited else 0
+    )
     if refused is not None:
         return refused
     if len(assignment) != partitions * replication_factor:
@@ -71,7 +79,7 @@ def refuse_replication(tables: Tables, factor: int, *, added: int) -> CatalogRef
             CatalogReason.BAD_CONFIG,
             f"replication_factor is not within 1 to {REPLICATION_FACTOR_MAX}",
         )
-    if tables.replica_count + added > REPLICAS_MAX:
+    if added > 0 and tables.replica_count + added > REPLICAS_MAX:
         return _refused(
             CatalogReason.QUOTA, f"the cluster can have {REPLICAS_MAX} replicas at most"
         )
@@ -351,7 +359,7 @@ def _refuse_desired_state(
             return _refused(CatalogReason.STALE, f"node {node_id} is {member.state.name}")
         if group.group_id != CONTROLLER_GROUP_ID and member.is_retiring:
             return _refused(CatalogReason.STALE, f"worker {node_id} is retiring")
-    if tables.replica_count + len(added) > REPLICAS_MAX:
+    if added and tables.replica_count + len(added) > REPLICAS_MAX:
         return _refused(
             CatalogReason.QUOTA, f"the cluster has {REPLICAS_MAX} replicas, the maximum"
         )

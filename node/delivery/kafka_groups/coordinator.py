@@ -16,7 +16,6 @@ from contextlib import suppress
 from google.protobuf.empty_pb2 import Empty
 
 from cluster.api import Cluster, PeerError
-from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.tasks import TaskGroup
 from node.base.background.keyed_tasks import KeyedTasks
 from node.base.background.leading import while_leading
@@ -45,7 +44,11 @@ from node.delivery.kafka_groups.removal import GroupRemoval
 from node.delivery.kafka_groups.terms import STEP_S, CoordinatorTerm, CoordinatorTerms
 from node.delivery.unused import expires_in_ms, reap
 from node.store.metadata.catalog_access import CatalogAccess
-from node.store.metadata.coordinator_placement import CoordinatorPlacement, TopicPlanner
+from node.store.metadata.coordinator_placement import (
+    CoordinatorPlacement,
+    TopicPlanner,
+    group_among,
+)
 from node.store.metadata.objects.access import CatalogObjects
 from node.store.metadata.objects.group_records import stored_keys
 from node.store.metadata.objects.group_summary import GroupSummary, group_summaries
@@ -58,9 +61,7 @@ logger = logging.getLogger(__name__)
 EMPTY_GROUP_MS = 600_000  # An empty group without offsets is deleted after this time.
 _WATCH_S = 1.0
 _SWEEP_S = 60.0
-# A node that has just started needs a moment to advertise its own port.
-_HAND_OVER_TICKS = 3
-_CREATE_AGAIN_S = 10.0
+_CREATE_AGAIN_S = 1.0
 
 
 class GroupCoordinator:
@@ -85,6 +86,7 @@ class GroupCoordinator:
         self._placement = CoordinatorPlacement(router, access, plan_topic, GROUPS_TOPIC)
         self._creating = asyncio.Lock()
         self._creation_pause = Deadline(0)
+        self._creation_failure = ""
         self._is_placed = asyncio.Event()  # set once the internal topic exists
         self._background = KeyedTasks(tasks, "consumer groups")
         self._checked_changes = 0  # the catalog's `object_changes` at the last `_watch`
@@ -105,16 +107,21 @@ class GroupCoordinator:
         router.watch_edits(self._catalog_changed)
         self._catalog_changed()
         tasks.start(self._watch_partitions(), name="consumer groups")
-        tasks.start(while_leading(cluster.machine, self._lead_controller), name="group placement")
+        placing = while_leading(cluster.machine, self._place_for_stored_members)
+        tasks.start(placing, name="group placement")
 
     async def find(self, keys: Sequence[str]) -> list[int | GroupRefused]:
         """Returns the node of each group's coordinator. The first call creates the partitions."""
-        await self._place()
+        try:
+            await self._place()
+        except GroupRefused as refused:
+            return [refused] * len(keys)
+        shards = self.locator.shards
         deadline = Deadline(FIND_S)
         by_shard = dict[int, int | GroupRefused]()
         nodes = []
         async for key in paced(keys):
-            shard = self.locator.shard_of(key)
+            shard = group_among(shards, key)
             if shard not in by_shard:
                 try:
                     by_shard[shard] = await self.locator.find(key, deadline)
@@ -125,12 +132,14 @@ class GroupCoordinator:
 
     async def term_of(self, key: str) -> CoordinatorTerm:
         """Raises GroupRefused unless this node is the group's coordinator."""
+        if self._placement.known is None:
+            await self._place()
+            await self.locator.find(key, Deadline(STEP_S))
         return await self._terms.at(self.locator.shard_of(key))
 
     async def catch_up(self) -> None:
         """Waits until the catalog has the topics, subscriptions and rights that exist now."""
-        if self._placement.known is not None:  # Otherwise only the controller's leader gets here.
-            await self._terms.catch_up()
+        await self._terms.catch_up()
 
     def has_subscriptions(self, key: str, partitions: Iterable[PartitionName]) -> bool:
         """Returns whether the catalog has the partitions, and the group's subscription on each."""
@@ -150,6 +159,11 @@ class GroupCoordinator:
     async def own_groups(self) -> list[tuple[CoordinatorTerm, str]]:
         """Returns the keys of the stored groups that this node coordinates, each with its term.
         Raises GroupRefused while any group lacks a coordinator, since a listing would mislead."""
+        if self._placement.known is None:
+            await self.catch_up()
+            if not stored_keys(self._objects.catalog):
+                return []
+            await self._place()  # A restore or a mirror has brought the groups.
         await self.locator.await_all()
         try:
             terms = {shard: await self._terms.at(shard) for shard in self._own_shards()}
@@ -178,16 +192,24 @@ class GroupCoordinator:
         return [shard for shard in locator.shards if locator.node_at(shard) == node_id]
 
     async def _place(self) -> None:
-        """Creates the partitions. If that fails, the controller goes on coordinating."""
+        """Returns when the partitions exist. Raises GroupRefused if they cannot be created now."""
         if self._placement.known is not None:
             return
         async with self._creating:
             if self._placement.known is None and not self._creation_pause.left_s():
-                try:
-                    await self._placement.create(Deadline(STEP_S))
-                except RequestRefused as refused:
-                    self._creation_pause = Deadline(_CREATE_AGAIN_S)
-                    logger.info("%s cannot be created yet: %s", GROUPS_TOPIC, refused)
+                await self._try_to_create()
+        if self._placement.known is None:
+            raise GroupRefused(GroupError.COORDINATOR_NOT_AVAILABLE, self._creation_failure)
+
+    async def _try_to_create(self) -> None:
+        try:
+            await self._placement.create(Deadline(STEP_S))
+        except RequestRefused as refused:
+            self._creation_pause = Deadline(_CREATE_AGAIN_S)
+            failure = f"{GROUPS_TOPIC} cannot be created yet: {refused}"
+            if failure != self._creation_failure:
+                logger.info("%s", failure)
+            self._creation_failure = failure
 
     def _catalog_changed(self) -> None:
         if self._placement.known is not None:
@@ -199,38 +221,17 @@ class GroupCoordinator:
             if self._placement.known is not None:
                 self._watch()
 
-    async def _lead_controller(self) -> None:
-        """Coordinates all groups until the partitions exist. It creates those as soon as a group
-        has members, because connected members send no FindCoordinator that would."""
+    async def _place_for_stored_members(self) -> None:
+        """Creates the partitions if a group has members without them, as in data from before 0.4.0
+        or after the topic was deleted. Members that never return would otherwise not time out."""
         catalog = self._objects.catalog
         next_check = Deadline(0)
-        ticks = 0
         async for _ in every(_WATCH_S):
-            if self._placement.known is not None:
-                continue
-            self._watch()
-            if not next_check.left_s():
+            if self._placement.known is None and not next_check.left_s():
                 next_check = Deadline(_SWEEP_S)
                 if any(summary.has_members for summary in group_summaries(catalog).values()):
-                    await self._place()
-            ticks += 1
-            if ticks % _HAND_OVER_TICKS == 0 and self._creation_pause.left_s():
-                await self._move_to_a_listener()
-
-    async def _move_to_a_listener(self) -> None:
-        """Hands the controller over if only other nodes can be reached by the groups' clients."""
-        cluster = self._cluster
-        has_port = self.locator.has_port
-        row = self._objects.catalog.group(CONTROLLER_GROUP_ID)
-        if row is None or has_port(cluster.node_id):
-            return
-        for node_id in map(row.node_of, row.observed.voters or row.founding):
-            if cluster.is_alive(node_id) and cluster.may_lead(node_id) and has_port(node_id):
-                with suppress(PeerError):
-                    await cluster.transfer_leadership(
-                        CONTROLLER_GROUP_ID, from_node=cluster.node_id, to_node=node_id
-                    )
-                return
+                    with suppress(GroupRefused):
+                        await self._place()
 
     def _watch(self) -> None:
         """Begins and ends terms as shards move, even without requests, and starts due cleanups."""
@@ -279,15 +280,16 @@ class GroupCoordinator:
         catalog = self._objects.catalog
         now_ms = self._cluster.time.confirmed_ms()
         terms = self._terms.current()
+        shards = self.locator.shards
         state = catalog.version, [(shard, term.epoch) for shard, term in terms.items()]
-        if not terms or (state == self._clean_state and now_ms < self._clean_until_ms):
+        if not (terms and shards) or (state == self._clean_state and now_ms < self._clean_until_ms):
             return
         self._clean_state = state
         self._clean_until_ms = math.inf
         cleaned, self._cleaned = self._cleaned, {}
         expired = {}
         async for key, summary in paced(list(group_summaries(catalog).items())):
-            if (term := terms.get(self.locator.shard_of(key))) is None:
+            if (term := terms.get(group_among(shards, key))) is None:
                 continue
             if summary.has_members and not term.has_members(key):
                 term.is_loaded = False  # A restore or an earlier term has written the object.

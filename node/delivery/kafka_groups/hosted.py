@@ -1,8 +1,8 @@
 """Connects the state machine of a Kafka group with its stored record.
 
 The record is stored in two places. A catalog object has the name, owner and topics, and the rows of
-the `GroupStore` have the members. The group is unsaved while `machine.changes` exceeds its value at
-the last save, so incrementing it requests a save.
+the `GroupRowStore` have the members. The group is unsaved while `machine.changes` exceeds its
+value at the last save, so incrementing it requests a save.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from node.delivery.kafka_groups.model import (
     GroupType,
     Machine,
 )
-from node.delivery.kafka_groups.stores import GroupStore
+from node.delivery.kafka_groups.stores import GroupRowStore
 from node.store.metadata.objects.access import CatalogObjects
 from node.store.metadata.objects.commands import PutObject
 from node.store.metadata.objects.group_records import (
@@ -55,7 +55,7 @@ class HostedGroup:
         record: GroupRecord,
         machine: Machine,
         objects: CatalogObjects,
-        store: GroupStore,
+        store: GroupRowStore,
         *,
         is_kept: Callable[[GroupType, str], bool],
     ) -> None:
@@ -83,8 +83,7 @@ class HostedGroup:
         self._saving = asyncio.Lock()
         self._revision = self._object_revision()  # of the catalog object, as last loaded or saved
         # Saving again completes an interrupted save, or moves the members out of the catalog.
-        has_members_to_move = store.has_rows and record.members
-        if key in store.keys or record.has_members or has_members_to_move:
+        if key in store.keys or record.has_members or record.members:
             self.machine.changes += 1
 
     @property
@@ -248,8 +247,7 @@ class HostedGroup:
     def _entry_to_write(self, record: GroupRecord) -> GroupRecord | None:
         """Returns the new content of the catalog object, or None if it is up to date."""
         stored = stored_group(self._objects.catalog, self.key)
-        are_members_in_store = record.members and self._store.has_rows
-        if not are_members_in_store:
+        if not record.members:
             return None if stored == record else record
         # The catalog gets only a summary. The generation and the committed topics are left out of
         # the comparison, so that a rebalance does not write to the catalog.

@@ -11,7 +11,6 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Se
 from google.protobuf.empty_pb2 import Empty
 
 from cluster.api import Cluster, PeerError, peer_method
-from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.base.background.timing import QUICK_RETRY_S, poll_until
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
@@ -48,8 +47,8 @@ _MEMBERS_TIMEOUT_S = 1.0
 class CoordinatorLocator:
     """Hashes a group's key to its shard, which is the Raft group that stores its members.
 
-    The shards are the partitions of the internal topic. Until that exists, the controller is the
-    shard of all groups.
+    The shards are the partitions of the internal topic. There are none until the first use of a
+    group has created it.
     """
 
     def __init__(self, cluster: Cluster, router: PartitionRouter) -> None:
@@ -59,10 +58,14 @@ class CoordinatorLocator:
     @property
     def shards(self) -> tuple[int, ...]:
         topic = self._router.catalog.internal_topic(GROUPS_TOPIC)
-        return (CONTROLLER_GROUP_ID,) if topic is None else topic.group_ids
+        return () if topic is None else topic.group_ids
 
     def shard_of(self, key: str) -> int:
-        return group_among(self.shards, key)
+        """Raises GroupRefused while there are no shards."""
+        if not (shards := self.shards):
+            text = f"{GROUPS_TOPIC} does not exist yet"
+            raise GroupRefused(GroupError.COORDINATOR_NOT_AVAILABLE, text)
+        return group_among(shards, key)
 
     def has_port(self, node_id: int) -> bool:
         """Returns whether the node advertises a Kafka port."""
@@ -75,7 +78,7 @@ class CoordinatorLocator:
         if (leadership := router.leadership(shard)) is None:
             return 0
         leader_id, _ = leadership
-        if shard == CONTROLLER_GROUP_ID or self.has_port(leader_id):
+        if self.has_port(leader_id):
             return leader_id
         nodes = sorted(member.node_id for member in router.catalog.members())
         candidates = [
@@ -88,12 +91,13 @@ class CoordinatorLocator:
     async def find(self, key: str, deadline: Deadline) -> int:
         """Returns the coordinator's node id. It waits for an election, which is usually shorter
         than a client's pause before it asks again."""
-        await self._await_leaders(lambda: [self.shard_of(key)], deadline)
-        return self.node_at(self.shard_of(key))
+        shard = self.shard_of(key)
+        await self._await_leaders([shard], deadline)
+        return self.node_at(shard)
 
     async def await_all(self) -> None:
         """Raises GroupRefused unless every group has a coordinator."""
-        await self._await_leaders(lambda: self.shards, Deadline(FIND_S))
+        await self._await_leaders(self.shards, Deadline(FIND_S))
 
     async def records(self, keys: Iterable[str], deadline: Deadline) -> dict[str, GroupRecord]:
         """Returns the saved records of the groups that exist; see `saved_records`."""
@@ -116,7 +120,9 @@ class CoordinatorLocator:
         self, key: str, request: DeleteGroupAsCaller, deadline: Deadline
     ) -> GroupDeletionOutcome:
         """Passes the request to the group's coordinator. Raises GroupRefused or PeerError."""
-        if not (node_id := await self.find(key, deadline)):
+        # If there are no shards, the request makes this node create them.
+        node_id = await self.find(key, deadline) if self.shards else self._router.node_id
+        if not node_id:
             raise GroupRefused(GroupError.COORDINATOR_NOT_AVAILABLE)
         return await self._calls.ask_member(node_id, _DELETE_GROUP, request, deadline.left_s())
 
@@ -126,12 +132,11 @@ class CoordinatorLocator:
         """Answers `ask_to_delete` on this node."""
         self._calls.serve(_DELETE_GROUP, delete)
 
-    async def _await_leaders(self, shards: Callable[[], Sequence[int]], deadline: Deadline) -> None:
-        """Waits until each shard has a reachable leader, or raises GroupRefused. `shards` is a
-        function, because the internal topic may be created during the wait."""
+    async def _await_leaders(self, shards: Sequence[int], deadline: Deadline) -> None:
+        """Waits until each shard has a reachable leader, or raises GroupRefused."""
 
         def is_reachable() -> bool:
-            return all(map(self._router.reaches_leader, shards()))
+            return all(map(self._router.reaches_leader, shards))
 
         if not await poll_until(is_reachable, QUICK_RETRY_S, deadline):
             text = "a coordinator is being elected"

@@ -4,21 +4,18 @@ Groups are divided among *shards*, the partitions of an internal topic. A *term*
 which one node coordinates a shard, and its *epoch* is the number that the shard issues for it. The
 shard ignores changes with an earlier epoch. A group's `key` is its escaped name.
 
-Members are normally rows of their shard (`GroupRowStore`). Until the topic exists, they are part of
-each group's catalog object (`ControllerStore`). A coordinator is usually its shard's Raft leader.
+Members are rows of their shard (`GroupRowStore`). A coordinator is usually its shard's Raft leader.
 If the leader has no Kafka port, another node coordinates, and reads and writes through it.
 """
 
 from __future__ import annotations
 
 import asyncio
-from abc import ABC, abstractmethod
 from collections.abc import Collection
 from contextlib import suppress
 from weakref import WeakValueDictionary
 
 from cluster.api import (
-    Group,
     NotLeader,
     ProposalLost,
     ProposalOutcomeUnknown,
@@ -32,8 +29,6 @@ from node.delivery.kafka_groups.locator import CoordinatorLocator, record_of_row
 from node.delivery.kafka_groups.model import GroupError, GroupRefused
 from node.store.metadata.fenced_rows import PAGE_BYTES, FencedRowWriter, propose_rows
 from node.store.metadata.partition_router import PartitionOperation, PartitionRouter
-from node.store.metadata.topics.model import GROUPS_TOPIC
-from node.store.metadata.topics.tables import TopicTables
 from node.store.replica.local import LocalReplica
 from node.v1.group_rows_pb2 import GroupRow, GroupRows, GroupRowsChange, ReadGroupRows
 from node.v1.groups_pb2 import GroupRecord
@@ -47,75 +42,13 @@ _HEADER_ROW = 0
 _LEADERSHIP_ERRORS = (NotLeader, ProposalLost, ProposalOutcomeUnknown, Throttled, Transferring)
 
 
-class GroupStore(ABC):
-    """The storage of one term. It raises GroupRefused NOT_COORDINATOR once the term has ended."""
+class GroupRowStore:
+    """The storage of one term. It raises GroupRefused NOT_COORDINATOR once the term has ended.
 
-    epoch: int
-    has_rows = False  # If false, the members are part of each group's catalog object.
-    # Another node leads the shard, so the store learns of a later term only when it reads or
-    # writes.
-    is_remote = False
-    _has_ended = False
-
-    @property
-    @abstractmethod
-    def is_current(self) -> bool:
-        """Whether the term lasts, as far as this node knows. It never becomes true again."""
-
-    @abstractmethod
-    async def confirm(self, deadline: Deadline) -> None:
-        """Returns when a majority has confirmed that no later coordinator existed at this call."""
-
-    def end(self) -> None:
-        self._has_ended = True
-
-    def check(self) -> None:
-        if not self.is_current:
-            raise GroupRefused(GroupError.NOT_COORDINATOR)
-
-    @property
-    def keys(self) -> Collection[str]:
-        """The groups that have rows."""
-        return ()
-
-    def record(self, key: str) -> GroupRecord | None:
-        return None
-
-    async def put(self, key: str, record: GroupRecord | None) -> None:  # noqa: B027
-        """Returns when a group's rows are replicated. None deletes them."""
-
-
-class ControllerStore(GroupStore):
-    """The store of a term that lasts while this node leads the controller and the internal topic
-    does not exist. Creating the topic ends this term before any term of a shard begins."""
-
-    def __init__(self, controller: Group, catalog: TopicTables) -> None:
-        self.epoch = controller.term
-        self._controller = controller
-        self._catalog = catalog
-
-    @property
-    def is_current(self) -> bool:
-        leads = self._controller.is_leader and self._controller.term == self.epoch
-        return leads and not self._has_ended and self._catalog.internal_topic(GROUPS_TOPIC) is None
-
-    async def confirm(self, deadline: Deadline) -> None:
-        try:
-            async with asyncio.timeout(deadline.left_s()):
-                await self._controller.read_index()
-        except (NotLeader, TimeoutError) as error:
-            raise GroupRefused(GroupError.NOT_COORDINATOR) from error
-        self.check()
-
-
-class GroupRowStore(GroupStore):
-    """Keeps a copy of a shard's rows, and writes those that differ from it.
-
-    A write that fails ends the term, because the copy may then be wrong. The next term, which can
-    be on the same node, reads the rows again.
+    It keeps a copy of a shard's rows, and writes those that differ from it. A write that fails ends
+    the term, because the copy may then be wrong. The next term, which can be on the same node,
+    reads the rows again.
     """
-
-    has_rows = True
 
     def __init__(self, partitions: GroupPartitions, shard: int, tasks: TaskGroup) -> None:
         self._partitions = partitions
@@ -124,7 +57,10 @@ class GroupRowStore(GroupStore):
         # The store lasts only while the shard keeps this leader.
         self._leadership = self._router.leadership(shard)
         self._raft_term = self._router.elected_term(shard)  # 0 if another node leads
+        # A remote store learns of a later term only when it reads or writes.
         self.is_remote = not self._raft_term
+        self.epoch = 0  # until `begin`
+        self._has_ended = False
         self._rows: dict[str, dict[int, bytes]] = {}  # by group key and row number
         self._row_numbers: dict[str, dict[str, int]] = {}  # by group key and member id
         self._writer = FencedRowWriter(self._send, tasks, steps_max=_STEPS_PER_WRITE)
@@ -154,18 +90,28 @@ class GroupRowStore(GroupStore):
 
     @property
     def is_current(self) -> bool:
+        """Whether the term lasts, as far as this node knows. It never becomes true again."""
         if self._has_ended or self._writer.has_ended:
             return False
         if self.is_remote:
             return self._router.leadership(self._shard) == self._leadership
         return self._router.elected_term(self._shard) == self._raft_term
 
+    def end(self) -> None:
+        self._has_ended = True
+
+    def check(self) -> None:
+        if not self.is_current:
+            raise GroupRefused(GroupError.NOT_COORDINATOR)
+
     async def confirm(self, deadline: Deadline) -> None:
+        """Returns when a majority has confirmed that no later coordinator existed at this call."""
         epoch_only = ReadGroupRows()  # Without `after`, the leader returns no rows.
         await self._read(epoch_only, deadline)
 
     @property
     def keys(self) -> Collection[str]:
+        """The groups that have rows."""
         return self._rows.keys()
 
     def record(self, key: str) -> GroupRecord | None:
@@ -179,6 +125,7 @@ class GroupRowStore(GroupStore):
         return record
 
     async def put(self, key: str, record: GroupRecord | None) -> None:
+        """Returns when a group's rows are replicated. None deletes them."""
         self.check()
         old = self._rows.pop(key, {})
         old_numbers = self._row_numbers.pop(key, {})

@@ -16,7 +16,6 @@ from dataclasses import dataclass
 from functools import partial
 
 from cluster.api import Cluster
-from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.timing import QUICK_RETRY_S, SLOW_RETRY_S, every, poll_until
 from node.base.rpc.call import Deadline
@@ -36,12 +35,7 @@ from node.delivery.kafka_groups.model import (
 )
 from node.delivery.kafka_groups.offsets import GroupOffsets
 from node.delivery.kafka_groups.share_group import ShareGroupMachine
-from node.delivery.kafka_groups.stores import (
-    ControllerStore,
-    GroupPartitions,
-    GroupRowStore,
-    GroupStore,
-)
+from node.delivery.kafka_groups.stores import GroupPartitions, GroupRowStore
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.objects.access import CatalogObjects
 from node.store.metadata.objects.group_records import stored_group
@@ -73,7 +67,7 @@ class CoordinatorTerm:
     while the process is stalled. Offset commits are ordered by `epoch` and `next_sequence`.
     """
 
-    store: GroupStore
+    store: GroupRowStore
     _objects: CatalogObjects
     _offsets: GroupOffsets
     _tasks: TaskGroup
@@ -249,8 +243,6 @@ class CoordinatorTerms:
         if (term := self._terms.get(shard)) is not None and term.store.is_current:
             return term
         self.end(shard)
-        if shard == CONTROLLER_GROUP_ID:
-            return self._add(shard, self._controller_store())
         deadline = Deadline(STEP_S)
         try:
             async with asyncio.timeout_at(deadline.at), self._begin_locks[shard]:
@@ -268,15 +260,7 @@ class CoordinatorTerms:
         except RequestRefused as refused:
             raise GroupRefused(GroupError.NOT_COORDINATOR, str(refused)) from refused
 
-    def _controller_store(self) -> GroupStore:
-        controller = self._cluster.host.groups.get(CONTROLLER_GROUP_ID)
-        if controller is None or not controller.elected_term:
-            raise GroupRefused(GroupError.NOT_COORDINATOR)
-        if not controller.is_leader:  # It has not applied the log of earlier terms yet.
-            raise GroupRefused(GroupError.COORDINATOR_LOAD_IN_PROGRESS)
-        return ControllerStore(controller, self._router.catalog)
-
-    async def _partition_store(self, shard: int, deadline: Deadline) -> GroupStore:
+    async def _partition_store(self, shard: int, deadline: Deadline) -> GroupRowStore:
         router = self._router
 
         def is_settled() -> bool:
@@ -291,7 +275,7 @@ class CoordinatorTerms:
         await self.catch_up()  # The earlier terms have also written to the catalog.
         return store
 
-    def _add(self, shard: int, store: GroupStore) -> CoordinatorTerm:
+    def _add(self, shard: int, store: GroupRowStore) -> CoordinatorTerm:
         store.check()
         # A forced recovery can repeat an epoch, but must not repeat its sequences.
         sequence = self._cluster.platform.clock.wall_ms() << _SEQUENCE_BITS_PER_MS

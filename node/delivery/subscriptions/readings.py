@@ -25,7 +25,6 @@ from node.partition.accounts.balance import Balance, balance_of
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Row
 from node.store.metadata.catalog import TopicCatalog
-from node.store.metadata.objects.group_records import group_members
 from node.store.metadata.objects.group_summary import monitored_subscriptions
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.read_only import id_in
@@ -116,10 +115,6 @@ def read_partition(
     for row in rows:
         subscription, queue = _read_subscription(local, row)
         reading.subscriptions.append(subscription)
-        members = group_members(catalog, topic, row) if local.partition == 0 else None
-        if members:
-            subscription.members = len(members)
-            subscription.owners += tuple(member.member_id for member, _ in members)
         scanned: list[Row] = []
         if scans and queue is not None and subscription.progress.oldest_offset is not None:
             scanned = _newest_rows(queue)

@@ -17,9 +17,7 @@ from node.api.topics.groups import (
     GroupSync,
     MemberClaim,
 )
-from node.base.rpc.errors import RequestRefused
 from node.base.rpc.produce_request import ReceivedProduce
-from node.store.metadata.coordinator_placement import CoordinatorPlacement
 from node.store.metadata.topics.names import escape
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import admin_pb2 as admin
@@ -39,9 +37,12 @@ def fails(name):
 
 def shard_of(cluster, group="billing"):
     """Returns the Raft group that holds a group's members, according to the newest catalog."""
+    return _newest_locator(cluster).shard_of(escape(group))
+
+
+def _newest_locator(cluster):
     nodes = [node for node in cluster.nodes.values() if node.is_up and node.services]
-    newest = max(nodes, key=lambda node: node.broker.catalog.version)
-    return _locator(newest).shard_of(escape(group))
+    return _locator(max(nodes, key=lambda node: node.broker.catalog.version))
 
 
 def coordinator_of(cluster, group="billing"):
@@ -49,6 +50,8 @@ def coordinator_of(cluster, group="billing"):
     nodes = [node for node in cluster.nodes.values() if node.is_up and node.services]
     if not nodes:
         return 0
+    if not _newest_locator(cluster).shards:  # Any node creates them for the first request.
+        return controller_of(cluster)
     shard = shard_of(cluster, group)
     terms = {
         replica.term: _locator(node).node_at(shard)
@@ -131,9 +134,13 @@ class SimulatedMember:
     def api(self):
         return api_of(self.cluster, self.node_id or coordinator_of(self.cluster, self.group)).groups
 
-    async def join(self):
-        if not self.node_id and shard_of(self.cluster) == CONTROLLER_GROUP_ID:
+    async def _create_shards(self):
+        """A client's first search for a coordinator does this."""
+        if not self.node_id and not _newest_locator(self.cluster).shards:
             await coordinator_for(self.cluster, self.group, controller_of(self.cluster))
+
+    async def join(self):
+        await self._create_shards()
         request = GroupJoin(
             member_id=self.claim.member_id,
             instance_id=self.claim.instance_id,
@@ -172,6 +179,7 @@ class SimulatedMember:
         assert await self.api.leave(self.group, [self.claim], self.context()) == [None]
 
     async def commit(self, offset, partition=0, topic=None):
+        await self._create_shards()
         offsets = {(topic or self.topics[0], partition): CommittedOffset(offset)}
         for failure in (
             await self.api.commit(self.group, self.claim, offsets, self.context())
@@ -190,12 +198,3 @@ class SimulatedMember:
     async def listed(self):
         apis = [node.services.api.groups for node in self.cluster.nodes.values() if node.is_up]
         return sorted([one.name for api in apis for one in await api.list_groups(self.context())])
-
-
-def refuse_placement(monkeypatch):
-    """Leaves all groups with the controller, where releases before 0.4.0 kept them."""
-
-    async def create(*_):
-        raise RequestRefused("QUOTA", "the cluster has no room for more partitions")
-
-    monkeypatch.setattr(CoordinatorPlacement, "create", create)

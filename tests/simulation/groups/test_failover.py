@@ -7,7 +7,6 @@ import pytest
 
 from node.api.topics.groups import GroupRefused, GroupState
 from node.base.rpc.errors import RequestRefused
-from node.server.services import ServiceOptions
 from tests.simulation.api.adapters import with_api
 from tests.simulation.groups.harness import (
     SESSION_S,
@@ -17,7 +16,6 @@ from tests.simulation.groups.harness import (
     coordinator_of,
     fails,
     filled_topic,
-    refuse_placement,
 )
 
 
@@ -115,23 +113,6 @@ async def test_commits_work_after_the_epoch_went_back(cluster):
     await replaced(cluster, old)
     await member.commit(2)
     assert await member.committed() == {(TOPIC, 0): 2}
-
-
-@pytest.mark.longer
-@with_api
-async def test_a_controller_that_must_coordinate_moves_to_a_node_with_a_kafka_port(
-    cluster, *, monkeypatch
-):
-    refuse_placement(monkeypatch)
-    await filled_topic(cluster)
-    await SimulatedMember(cluster).enter()
-    node = cluster.nodes[coordinator_of(cluster) % 3 + 1]
-    await node.stop()
-    cluster.service_options = ServiceOptions(protocol_endpoints={"kafka": "only:9092"})
-    node.start()
-    await cluster.until(lambda: coordinator_of(cluster) == node.node_id, "the hand-over")
-    await asyncio.sleep(10)
-    assert coordinator_of(cluster) == node.node_id
 
 
 @pytest.mark.longer

@@ -4,16 +4,29 @@ import asyncio
 
 import pytest
 
+from cluster import features
+from cluster.controller import apply_groups
 from cluster.controller.model import CONTROLLER_GROUP_ID
-from node.api.topics.groups import GroupJoin, GroupState, GroupSync, MemberClaim
+from node.api.topics.groups import (
+    GroupError,
+    GroupJoin,
+    GroupRefused,
+    GroupState,
+    GroupSync,
+    MemberClaim,
+)
 from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_each
-from node.delivery.kafka_groups import coordinator, terms
+from node.delivery.kafka_groups import terms
 from node.delivery.kafka_groups.hosted import HostedGroup
 from node.delivery.kafka_groups.stores import GroupRowStore
 from node.server.observability.replica_metrics import replica_metrics
 from node.store.metadata.coordinator_placement import CoordinatorPlacement
+from node.store.metadata.objects.group_records import encode_group
 from node.store.metadata.objects.model import OBJECT_BYTES_MAX
+from node.store.metadata.topics.commands import DeleteTopic
+from node.store.metadata.topics.model import GROUPS_TOPIC
 from quorumq.v1 import admin_pb2 as admin
 from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.groups.catalog_entries import entry_of
@@ -22,12 +35,10 @@ from tests.simulation.groups.harness import (
     TOPIC,
     SimulatedMember,
     controller_of,
-    coordinator_for,
     coordinator_of,
     fails,
     filled_topic,
     persistently,
-    refuse_placement,
     shard_of,
 )
 
@@ -97,6 +108,22 @@ def stop_after(monkeypatch, owner, name):
     return has_run
 
 
+async def store_members_in_the_catalog(cluster):
+    """Leaves the group as releases before 0.4.0 stored it, without the internal topic."""
+    groups = api_of(cluster, coordinator_of(cluster)).groups._coordinator
+    term = await groups.term_of("billing")
+    with term.open("billing") as group, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(HostedGroup, "check_catalog_object", lambda _: None)
+        await group._put_object(encode_group(term.store.record("billing")), Deadline(5))
+        await delete_shards(cluster)
+
+
+async def delete_shards(cluster):
+    access = api_of(cluster).groups._coordinator._placement._access
+    command = DeleteTopic(topic_id=access.catalog.internal_topic(GROUPS_TOPIC).topic_id)
+    await access.command(lambda: command, object, Deadline(5))
+
+
 STEPS = {
     "creation": (CoordinatorPlacement, "create"),
     "term": (GroupRowStore, "begin"),
@@ -115,15 +142,13 @@ STEPS = {
 )
 def test_a_group_is_carried_over_without_a_rebalance_despite_a_crash(monkeypatch, nodes, step):
     async def scenario(cluster):
-        refuse_placement(monkeypatch)
-        monkeypatch.setattr(coordinator, "_CREATE_AGAIN_S", 0)
         await filled_topic(cluster)
         members = [SimulatedMember(cluster), SimulatedMember(cluster, instance="two")]
         await asyncio.gather(*(member.enter() for member in members))
         await members[0].commit(3)
         before = await members[0].describe()
-        assert (len(entry_of(cluster).members), shard_of(cluster)) == (2, CONTROLLER_GROUP_ID)
-        monkeypatch.undo()
+        await store_members_in_the_catalog(cluster)
+        assert len(entry_of(cluster).members) == 2
         has_run = step and stop_after(monkeypatch, *STEPS[step])
         await cluster.nodes[nodes].stop()
         cluster.nodes[nodes].start()
@@ -147,35 +172,58 @@ def test_a_group_is_carried_over_without_a_rebalance_despite_a_crash(monkeypatch
     with_api.run(scenario, nodes=nodes)
 
 
+@pytest.mark.parametrize(("limit", "used"), [("PARTITIONS_MAX", 2), ("REPLICAS_MAX", 3)])
 @with_api(nodes=1)
-async def test_a_late_commit_of_the_controller_does_not_replace_one_of_the_partition(cluster):
-    config = {"partitions": 1}
-    await api_of(cluster).admin.create_topic(
-        admin.CreateTopicRequest(name=TOPIC, config=config), ANYONE
-    )
+async def test_a_cluster_at_its_limit_gets_the_partitions_of_groups(
+    cluster, *, monkeypatch, limit, used
+):
+    monkeypatch.setattr(apply_groups, limit, used)
+    await filled_topic(cluster, partitions=2)
     member = SimulatedMember(cluster)
-    await member.commit(1)
+    await member.enter()
+    await member.commit(3)
+    assert await member.committed() == {(TOPIC, 0): 3}
+    with pytest.raises(RequestRefused, match=f"can have {used} "):
+        await filled_topic(cluster, "default/other")
+
+
+@with_api(nodes=1)
+async def test_groups_wait_for_the_machine_version_that_exempts_their_partitions(
+    cluster, *, monkeypatch
+):
+    monkeypatch.setattr(apply_groups, "PARTITIONS_MAX", 2)
     with pytest.MonkeyPatch.context() as patch:
-        offsets, is_held, may_go = (
-            member.api._coordinator._offsets,
-            asyncio.Event(),
-            asyncio.Event(),
-        )
+        patch.setattr(features, "EXEMPT_GROUPS_TOPIC", features.MACHINE_VERSION + 1)
+        with pytest.raises(GroupRefused, match="can have 2 partitions") as refused:
+            await filled_topic(cluster, partitions=2)
+    assert refused.value.error is GroupError.COORDINATOR_NOT_AVAILABLE
+    member = SimulatedMember(cluster)
+    await persistently(member, member.enter)
 
-        async def delayed(*arguments, write=offsets.write):
-            is_held.set()
-            await may_go.wait()
-            return await write(*arguments)
 
-        patch.setattr(offsets, "write", delayed)
-        late = asyncio.ensure_future(member.commit(2))
-        await is_held.wait()
-    await coordinator_for(cluster)
-    await member.commit(4)
-    may_go.set()
-    with fails("NOT_COORDINATOR"):
-        await late
-    assert await member.committed() == {(TOPIC, 0): 4}
+@with_api(nodes=1)
+async def test_a_listing_of_no_groups_creates_no_partitions(cluster):
+    assert await SimulatedMember(cluster).listed() == []
+    assert cluster.brokers()[0].catalog.internal_topic(GROUPS_TOPIC) is None
+
+
+@pytest.mark.parametrize("first_call", ["list", "fetch", "delete"])
+@with_api
+async def test_any_call_serves_a_stored_group_that_has_no_partitions(cluster, *, first_call):
+    """A restore and a mirror bring groups without the internal topic."""
+    await filled_topic(cluster)
+    member = SimulatedMember(cluster)
+    await member.commit(3)
+    await delete_shards(cluster)
+    await asyncio.sleep(1)
+    if first_call == "list":
+        assert await persistently(member, member.listed) == ["billing"]
+    elif first_call == "fetch":
+        assert await persistently(member, member.committed) == {(TOPIC, 0): 3}
+    else:
+        request = admin.DeleteConsumerGroupRequest(name="billing")
+        await api_of(cluster).admin.delete_consumer_group(request, ANYONE)
+        await cluster.until(lambda: entry_of(cluster) is None, "the deletion")
 
 
 @pytest.mark.parametrize("step", ["rows", "object"])

@@ -9,10 +9,11 @@ from contextlib import closing, suppress
 
 from kafka.protocol.consumer.group import OffsetCommitRequest, OffsetFetchRequest
 
+from node.api.topics.groups import GroupRefused
 from quorumq.errors import AlreadyExists, QuorumqError, TopicNotFound
 from quorumq.v1.mirrors_pb2 import MirrorConfig
 from tests.redis.stream_states import stream_states
-from tests.simulation.groups.harness import coordinator_of
+from tests.simulation.groups.harness import coordinator_for, coordinator_of
 from tests.simulation.kafka import records
 from tests.simulation.kafka.harness import KafkaCluster
 from tests.simulation.kafka.transactions import SimulatedProducer
@@ -94,7 +95,7 @@ class KafkaClients:
             await asyncio.sleep(random.choice([0.0, 0.2]))
         self._source.facts[f"moving in: Kafka transactions {ending}"] += 1
 
-    async def _commit(self, client, topic, partition):
+    async def _commit(self, _client, topic, partition):
         entry = OffsetCommitRequest.OffsetCommitRequestTopic
         one = entry.OffsetCommitRequestPartition(
             partition_index=partition,
@@ -106,7 +107,11 @@ class KafkaClients:
         request = OffsetCommitRequest(
             group_id=group, member_id="", generation_id_or_member_epoch=-1, topics=topics
         )
-        await client.call(request, 8)
+        cluster = self._source.cluster
+        with suppress(GroupRefused):
+            node_id = await coordinator_for(cluster, group)
+            with closing(KafkaCluster.connect(cluster, node_id)) as coordinator:
+                await coordinator.call(request, 8)
 
     async def _trim(self, _client, topic, partition):
         before = {partition: self._offset(topic, partition)}

@@ -19,7 +19,6 @@ from node.store.metadata.catalog_access import FRESH_S, CatalogAccess
 from node.store.metadata.objects.model import (
     GROUP_KIND,
     GROUP_PREFIX,
-    OBJECT_BYTES_MAX,
     StoredObject,
 )
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
@@ -30,20 +29,7 @@ from node.v1.groups_pb2 import STORED_GROUP_TYPE_SHARE, GroupMemberRecord, Group
 
 
 def encode_group(record: GroupRecord) -> bytes:
-    """Compresses a group. Members that do not fit are omitted, and rejoin at a new coordinator."""
-    data = record.SerializeToString()
-    compressor = zlib.compressobj()
-    value = b""
-    # Compressing all of a record that cannot fit would stall the event loop for nothing.
-    for start in range(0, len(data), OBJECT_BYTES_MAX):
-        if len(value) <= OBJECT_BYTES_MAX:
-            value += compressor.compress(data[start : start + OBJECT_BYTES_MAX])
-    value += compressor.flush()
-    if len(value) > OBJECT_BYTES_MAX:
-        record = GroupRecord.FromString(data)
-        record.ClearField("members")
-        value = zlib.compress(record.SerializeToString())
-    return value
+    return zlib.compress(record.SerializeToString())
 
 
 def stored_group(catalog: TopicTables, key: str) -> GroupRecord | None:
@@ -141,14 +127,6 @@ def members_in(
         for member in (record.members if record else ())
         if topic.name in member.topics
     ]
-
-
-def group_members(
-    catalog: TopicTables, topic: Topic, subscription: Subscription
-) -> list[tuple[GroupMemberRecord, list[int]]]:
-    """Returns the subscription's members from the catalog, which lists them only while the
-    controller coordinates the groups."""
-    return members_in(active_group(catalog, topic, subscription), topic)
 
 
 async def refuse_active_group(

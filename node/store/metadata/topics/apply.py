@@ -42,6 +42,7 @@ from node.store.metadata.topics import commands as t
 from node.store.metadata.topics.model import (
     COORDINATOR_VERSIONS,
     EPOCH_MAX,
+    GROUPS_TOPIC,
     GROWTHS_MAX,
     NAMED_PRODUCERS_MAX,
     NUMBER_MAX,
@@ -90,6 +91,11 @@ def create_topic(
         return _existing_topic(existing, command)
     if not is_internal and (refused := _refuse_topic(tables, command)):
         return refused
+    # Without this topic, no Kafka group has a coordinator.
+    is_exempt = (
+        command.name == GROUPS_TOPIC
+        and tables.counters.machine_version >= features.EXEMPT_GROUPS_TOPIC
+    )
     factor = command.replication_factor
     slot = None
     if command.is_shared:
@@ -102,6 +108,7 @@ def create_topic(
         partitions=command.partitions,
         replication_factor=factor,
         assignment=command.assignment,
+        is_limited=not is_exempt,
     ):
         return refused
     number = tables.take_number("next_topic", of=TopicCounters)

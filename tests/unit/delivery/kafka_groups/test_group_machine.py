@@ -3,7 +3,6 @@
 import cProfile
 import pstats
 import random
-import zlib
 from contextlib import contextmanager, suppress
 
 import pytest
@@ -22,8 +21,6 @@ from node.delivery.kafka_groups.model import (
     GroupSynced,
     MemberClaim,
 )
-from node.store.metadata.objects.group_records import encode_group
-from node.store.metadata.objects.model import OBJECT_BYTES_MAX
 from node.v1.groups_pb2 import GroupAssignment, GroupRecord
 from tests.tiers import tiered
 
@@ -221,15 +218,6 @@ def test_a_refused_member_changes_nothing():
     with fails("GROUP_MAX_SIZE_REACHED"):
         group.join("b")
     assert group.machine.to_record() == before
-
-
-@pytest.mark.parametrize("size", [OBJECT_BYTES_MAX, 10 * OBJECT_BYTES_MAX])
-def test_members_that_do_not_fit_into_the_catalog_are_left_out(size):
-    for metadata, kept in ((random.Random(1).randbytes(size), 0), (bytes(size), 1)):
-        group = DrivenGroup()
-        group.join("a", protocols={"range": metadata})
-        value = encode_group(group.machine.to_record())
-        assert len(GroupRecord.FromString(zlib.decompress(value)).members) == kept
 
 
 def test_a_join_makes_no_calls_for_each_other_member():
