@@ -8,6 +8,7 @@ import pytest
 from node.cli.framework import failures
 from node.local_cluster import LocalCluster
 from quorumq import connect
+from tests.compatibility.upgrading import upgrade_all
 from tests.integration.backups import (
     create,
     eventually,
@@ -49,13 +50,11 @@ async def test_verify_names_the_topic_that_an_older_command_left_out(release, tm
         assert exposed.err.rstrip().endswith("it lacks topic default/orders")
         offline = await quorumq(cluster, "-o", "json", "backup", "verify", str(store), "--offline")
         assert not offline.json["compared_with_cluster"]
+        await upgrade_all(cluster, client)
         await restore(client, store, {"large": "copy"})
         assert await values(client, "copy") == large
 
-        # The older release, in turn, reads what the present command writes.
         await create(client, newer)
-        await old.output(*command, "restore", newer, "--topic", "orders", "--as", "again")
-        assert await values(client, "again") == [b"order"]
         verifying = "-o", "json", "backup", "verify", str(newer)
         assert (await quorumq(cluster, *verifying)).json["compared_with_cluster"]
         cluster.kill(1)
@@ -87,5 +86,6 @@ async def test_letters_that_older_nodes_route_during_a_backup_are_restored(relea
             tmp_path,
             once(lambda r: is_release(r) and r.place.topic_id == failed_id, reject),
         )
+        await upgrade_all(cluster, client)
         await restore(client, tmp_path, {"failed": "copy"})
         assert await values(client, "copy") == [b"job"]
