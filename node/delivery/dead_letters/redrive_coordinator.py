@@ -51,6 +51,11 @@ _NONE_WAITING = (
     "Nothing was moved, because no waiting message matches. It may have been processed, given up,"
     " cancelled, or already moved or replaced."
 )
+_NOT_REPLACED = (
+    "The body was not replaced, because the message does not wait in the queue. It may have been"
+    " processed, cancelled, moved or replaced. `quorumq dlq redrive --value-file` corrects a dead"
+    " letter."
+)
 _NONE_DELETED = (
     "Nothing was deleted, because no stored dead letter matches. A redrive, a purge or retention"
     " may have removed them, or they may follow the records of an open transaction."
@@ -87,6 +92,8 @@ class _Progress:
             self.stuck = self.stuck or answer.stuck_error
 
     def final_message(self) -> str:
+        if self.wanted.moves_backlog and self.wanted.HasField("value"):
+            return self._message_of_replacement()
         if self.wanted.moves_backlog:
             return self._message_of_move()
         if self.stuck is not None:
@@ -96,6 +103,11 @@ class _Progress:
         if self.wanted.discard:
             return _NONE_DELETED
         return _NONE_MOVED if self.wanted.subscription else f"{_NONE_MOVED} {_OTHERS_STAY}"
+
+    def _message_of_replacement(self) -> str:
+        if self.stuck is not None:
+            return f"The body was not replaced: {self.stuck.message}"
+        return "" if self.count else _NOT_REPLACED
 
     def _message_of_move(self) -> str:
         if self.stuck is not None:

@@ -74,6 +74,25 @@ async def test_only_what_waits_in_the_queue_moves(cluster, client):
 
 
 @with_client(nodes=1)
+async def test_health_reports_only_a_failure_that_leaves_work(cluster, client):
+    async def failures():
+        problems = (await client.admin.get_cluster()).problems
+        return [one.operation_id for one in problems if one.kind == "operation_failed"]
+
+    await orders(client, 3)
+    given_up, _ = await client.pull(*ITSELF, 2, wait_ms=1_000, lease_ms=600_000)
+    await client.settle([given_up.receipt], "dead_letter")
+    for offset, text in (0, "dlq redrive --value-file"), (1, "a consumer holds"):
+        operation = await finished(client, move_request(to=ITSELF, at=[offset], value=b"new"))
+        assert operation.error.message.startswith("The body was not replaced")
+        assert text in operation.error.message
+    assert (await finished(client, move_request(at=[99]))).state == FAILED
+    assert await failures() == []
+    unfinished = await finished(client, move_request())
+    assert await failures() == [unfinished.operation_id]
+
+
+@with_client(nodes=1)
 async def test_a_delay_and_a_ttl_end_when_they_would_have(cluster, client):
     await orders(client, 0)
     await client.send("orders", b"later", options=RecordOptions(delay_ms=20_000))

@@ -13,6 +13,7 @@ from node.api.admin.problems.model import CRITICAL, NOTICE, WARNING, concerning,
 from node.base.units import shown_bytes, shown_duration
 from node.store.metadata.topics.model import SHARED_TOPIC
 from quorumq.v1 import admin_pb2 as pb
+from quorumq.v1.errors_pb2 import REASON_RECORD_NOT_FOUND
 
 _CLOCK_SKEW_MS_MAX = 500
 _FAILURE_SHOWN_MS = 3_600_000
@@ -188,7 +189,7 @@ def operation_problems(operation: pb.Operation, now_ms: int) -> Iterator[pb.Prob
     """Yields a drain or removal that cannot finish by itself, or a recent failure."""
     noun = _EMPTYING.get(operation.kind)
     is_running = operation.state == pb.OPERATION_STATE_RUNNING
-    has_failed = operation.state == pb.OPERATION_STATE_FAILED
+    has_failed = operation.state == pb.OPERATION_STATE_FAILED and not _is_refused_input(operation)
     if noun and is_running and operation.progress.startswith(WAITS):
         summary = f"the {noun} of node {operation.node_id} {operation.progress}"
         yield problem("operation_waits", WARNING, summary)
@@ -197,3 +198,12 @@ def operation_problems(operation: pb.Operation, now_ms: int) -> Iterator[pb.Prob
         cause = operation.error.message or operation.progress
         summary = f"an operation has failed ({kind.lower().replace('_', ' ')}): {cause}"
         yield problem("operation_failed", NOTICE, summary)
+
+
+def _is_refused_input(operation: pb.Operation) -> bool:
+    """Returns whether a redrive has failed only because it names no waiting record, or because a
+    replacement was refused. Neither leaves anything for an operator to finish."""
+    if operation.kind != pb.OPERATION_KIND_REDRIVE or operation.steps_done:
+        return False
+    is_replacement = operation.moves_backlog and operation.destination_topic == operation.topic
+    return is_replacement or operation.error.reason == REASON_RECORD_NOT_FOUND
