@@ -28,6 +28,32 @@ async def test_a_waiting_record_is_corrected_and_others_are_moved(single_node, t
         assert await backlog(client, slow) == [b'{"id":3}', b'{"id":2}', b'{"id":0}', b"new"]
 
 
+async def test_a_queue_needs_only_its_name_and_a_result_takes_one_line(single_node, topic):
+    async def record(*words, given=b""):
+        return await quorumq(single_node, "record", *words, given=given)
+
+    async with connect(single_node.servers) as client:
+        slow = f"{topic}.slow"
+        for name in topic, slow:
+            await client.routing.declare_queue(name)
+        for number in range(4):
+            await client.send(topic, b"%d" % number)
+        assert (await record("get", topic, "0:1", "--value")).out == "1"
+        replace = ("replace", topic, "0:1", "--value-file", "-")
+        assert (await record(*replace, "0:2", given=b"new")).code == failures.USAGE
+        replaced = await record(*replace, given=b"new")
+        assert replaced.out == f"replaced 0:1 by a corrected copy at the end of queue {topic}\n"
+        repeated = await record(*replace, given=b"new")
+        assert (repeated.code, repeated.out) == (failures.NOT_FOUND, "")
+        move = ("move", topic, "0:0", "0:2", "--to", slow, "queue")
+        counted = await record(*move, "--dry-run")
+        assert counted.out == f"dry run: would move 2 records to queue {slow}\n"
+        assert (await record(*move)).out == f"moved 2 records to queue {slow}\n"
+        assert (await record("cancel", topic, "0:3")).code == failures.OK
+        assert await backlog(client, topic) == [b"new"]
+        assert await backlog(client, slow) == [b"0", b"2"]
+
+
 async def test_a_dead_letter_is_shown_as_text_and_corrected(single_node, topic):
     async with connect(single_node.servers) as client:
         await client.routing.declare_queue(topic)

@@ -39,6 +39,13 @@ async def test_a_queue_is_paused_and_resumed_at_a_rate(single_node, client, topi
     assert await controls(client, topic) == (False, 0, 0)
 
 
+async def test_a_topic_in_place_of_a_queue_leads_to_the_right_command(single_node, client, topic):
+    await client.admin.create_topic(topic)
+    refused = await quorumq(single_node, "queue", "pause", topic)
+    assert refused.code == failures.NOT_FOUND
+    assert "`quorumq subscription pause`" in refused.err
+
+
 async def test_a_pattern_asks_before_a_loss_and_skips_streams(single_node, client, topic):
     await client.routing.declare_queue(f"{topic}-a")
     await client.routing.declare_queue(f"{topic}-b", message_ttl_ms=60_000)

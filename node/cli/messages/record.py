@@ -16,6 +16,7 @@ from node.cli.framework.output import as_dict, record_dict, shown_time
 from node.cli.framework.session import change, current_output, parse_number_pair, run, yes_option
 from node.cli.messages import record_moves
 from node.cli.messages.merged_reader import warn_of_transactions
+from node.cli.messages.positions import position_arguments
 from node.cli.messages.queue_search import cancel_matches, matching
 from node.cli.messages.read import readable_value, start_option
 from node.cli.messages.search import Search, search_options
@@ -61,12 +62,11 @@ command.add_command(record_moves.replace)
 
 @command.command("get")
 @click.argument("topic", shell_complete=complete_topic)
-@click.argument("partition", type=click.IntRange(0))
-@click.argument("offset", type=click.IntRange(0))
+@click.argument("position", nargs=-1, required=True, metavar="PARTITION:OFFSET")
 @option.flag("--value", "value_only", help="Print only the bytes of the value.")
-def get(topic: str, partition: int, offset: int, value_only: bool) -> None:
-    """Show the record at OFFSET of PARTITION."""
-
+def get(topic: str, position: tuple[str, ...], value_only: bool) -> None:
+    """Show the record at OFFSET of PARTITION. They can also be given as two arguments."""
+    partition, offset = parse_number_pair(":".join(position), form="PARTITION:OFFSET")
     record, entry_id = run(lambda client: client.admin.get_entry(topic, partition, offset))
     if value_only:
         sys.stdout.buffer.write(record.value or b"")
@@ -155,8 +155,7 @@ def _browsed_dict(browsed: pb.BrowsedRecord) -> dict[str, Any]:
 
 
 @command.command("cancel")
-@queue_or_subscription_arguments
-@click.argument("positions", nargs=-1, metavar="[PARTITION:OFFSET]...")
+@position_arguments()
 @option.repeated("--dedup-id", "dedup_ids", help="Cancel the record with this dedup_id.")
 @search_options
 @option.flag("--dry-run", help="With --filter, list the matching records without cancelling them.")

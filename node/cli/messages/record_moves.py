@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-import sys
 from typing import BinaryIO
 
 import click
 
 from node.cli.framework import option
+from node.cli.framework.labels import subscription_label
 from node.cli.framework.session import parse_number_pair
+from node.cli.messages.positions import position_arguments
 from node.cli.nodes.operations import operate, wait_option
-from node.cli.resources.subscriptions import subscription_arguments
 from quorumq.v1 import admin_pb2 as pb
 
 
 @click.command("move")
-@subscription_arguments
-@click.argument("positions", nargs=-1, metavar="[PARTITION:OFFSET]...")
+@position_arguments()
 @click.option(
     "--to",
     "destination",
@@ -77,29 +76,39 @@ def move(
         dry_run=dry_run,
     )
     request.MergeFrom(conditions)
-    if dry_run:
-        print("dry run: the selected records are counted, and none is moved", file=sys.stderr)
-    operate(lambda client: client.admin._start_redrive(request), wait=wait)
+
+    def summary(operation: pb.Operation) -> str:
+        verb = "dry run: would move" if dry_run else "moved"
+        noun = "record" if operation.steps_done == 1 else "records"
+        return f"{verb} {operation.steps_done:,} {noun} to {subscription_label(*destination)}"
+
+    operate(lambda client: client.admin._start_redrive(request), wait=wait, summary=summary)
 
 
 @click.command("replace")
-@subscription_arguments
-@click.argument("position", metavar="PARTITION:OFFSET")
+@position_arguments("PARTITION:OFFSET")
 @click.option(
     "--value-file",
+    "body",
     type=click.File("rb"),
+    # The command can run twice to find its queue, but standard input can be read only once.
+    callback=lambda ctx, _, file: None if ctx.resilient_parsing else read_body(file),
     required=True,
     help="The file with the new body, or - for standard input.",
 )
-def replace(topic: str, subscription: str, position: str, value_file: BinaryIO) -> None:
+def replace(topic: str, subscription: str, positions: tuple[str, ...], body: bytes) -> None:
     """Replace the body of a record that waits in a queue.
 
     The record leaves the queue, and a copy with the new body joins the queue's end. Other
     subscriptions keep the original. For a dead letter, use `quorumq dlq redrive --value-file`.
     """
-    request = _move_request(topic, subscription, (position,), (topic, subscription))
-    request.value = read_body(value_file)
-    operate(lambda client: client.admin._start_redrive(request), wait=True)
+    if len(positions) != 1:
+        raise click.UsageError("give one record as PARTITION:OFFSET")
+    request = _move_request(topic, subscription, positions, (topic, subscription))
+    request.value = body
+    queue = subscription_label(topic, subscription)
+    text = f"replaced {positions[0]} by a corrected copy at the end of {queue}"
+    operate(lambda client: client.admin._start_redrive(request), wait=True, summary=lambda _: text)
 
 
 def read_body(file: BinaryIO) -> bytes:

@@ -28,16 +28,30 @@ wait_option = option.with_default(
 )
 
 
-def operate(start: Callable[[Client], Awaitable[pb.Operation]], *, wait: bool) -> None:
+def operate(
+    start: Callable[[Client], Awaitable[pb.Operation]],
+    *,
+    wait: bool,
+    summary: Callable[[pb.Operation], str] | None = None,
+) -> None:
     """Starts an operation, and with `wait` follows it to its end. --timeout applies to each
-    request. Raises CommandFailed if it fails or is cancelled."""
+    request. Raises CommandFailed if it fails or is cancelled.
+
+    With `summary`, the table of the operation's fields gives way to one line: the summary of a
+    success, or the error of a failure.
+    """
 
     async def work(client: Client) -> pb.Operation:
         started = await start(client)
         return await follow(client, started) if wait else started
 
     operation = change(work)
-    show_operation(operation)
+    if summary is None or current_output().form != "table":
+        show_operation(operation)
+    elif operation.state == pb.OPERATION_STATE_SUCCEEDED:
+        print(summary(operation))
+    elif operation.state != pb.OPERATION_STATE_FAILED:
+        show_operation(operation)
     if operation.state == pb.OPERATION_STATE_FAILED:
         reason = errors_pb2.Reason.Name(operation.error.reason).removeprefix("REASON_")
         raise failures.CommandFailed(reason, operation.error.message)

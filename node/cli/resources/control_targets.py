@@ -65,7 +65,9 @@ def _find_queues(name: str | None, pattern: str | None, namespace: str) -> list[
     if not chosen:
         wanted = name if pattern is None else "that matches the pattern"
         text = f"there is no queue {wanted} in {namespace}"
-        raise failures.CommandFailed("SUBSCRIPTION_NOT_FOUND", text)
+        command = f"quorumq subscription {click.get_current_context().info_name}"
+        advice = f"For a subscription of a topic, use `{command}`"
+        raise failures.CommandFailed("SUBSCRIPTION_NOT_FOUND", f"{text}. {advice}")
     # An ActiveMQ subscriber of several topics keeps its messages in a queue for each.
     if members := [member for queue in chosen for member in queue.member_queues]:
         chosen += _listed(namespace, members)
