@@ -6310,6 +6310,7 @@ type BrowseRecordsRequest struct {
 	PageToken      string                 `protobuf:"bytes,10,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	Start          *StartPosition         `protobuf:"bytes,11,opt,name=start,proto3,oneof" json:"start,omitempty"`
 	Selector       string                 `protobuf:"bytes,12,opt,name=selector,proto3" json:"selector,omitempty"`
+	Filter         string                 `protobuf:"bytes,13,opt,name=filter,proto3" json:"filter,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -6424,6 +6425,13 @@ func (x *BrowseRecordsRequest) GetStart() *StartPosition {
 func (x *BrowseRecordsRequest) GetSelector() string {
 	if x != nil {
 		return x.Selector
+	}
+	return ""
+}
+
+func (x *BrowseRecordsRequest) GetFilter() string {
+	if x != nil {
+		return x.Filter
 	}
 	return ""
 }
@@ -6572,6 +6580,7 @@ type BrowseRecordsResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Records       []*BrowsedRecord       `protobuf:"bytes,1,rep,name=records,proto3" json:"records,omitempty"`
 	NextPageToken string                 `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	Search        *RecordSearch          `protobuf:"bytes,3,opt,name=search,proto3,oneof" json:"search,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -6620,6 +6629,73 @@ func (x *BrowseRecordsResponse) GetNextPageToken() string {
 	return ""
 }
 
+func (x *BrowseRecordsResponse) GetSearch() *RecordSearch {
+	if x != nil {
+		return x.Search
+	}
+	return nil
+}
+
+type RecordSearch struct {
+	state             protoimpl.MessageState `protogen:"open.v1"`
+	Matches           []*BrowsedRecord       `protobuf:"bytes,1,rep,name=matches,proto3" json:"matches,omitempty"`
+	ScannedRecords    uint32                 `protobuf:"varint,2,opt,name=scanned_records,json=scannedRecords,proto3" json:"scanned_records,omitempty"`
+	UnsearchedRecords uint32                 `protobuf:"varint,3,opt,name=unsearched_records,json=unsearchedRecords,proto3" json:"unsearched_records,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
+}
+
+func (x *RecordSearch) Reset() {
+	*x = RecordSearch{}
+	mi := &file_quorumq_v1_admin_proto_msgTypes[74]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RecordSearch) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RecordSearch) ProtoMessage() {}
+
+func (x *RecordSearch) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_admin_proto_msgTypes[74]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RecordSearch.ProtoReflect.Descriptor instead.
+func (*RecordSearch) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{74}
+}
+
+func (x *RecordSearch) GetMatches() []*BrowsedRecord {
+	if x != nil {
+		return x.Matches
+	}
+	return nil
+}
+
+func (x *RecordSearch) GetScannedRecords() uint32 {
+	if x != nil {
+		return x.ScannedRecords
+	}
+	return 0
+}
+
+func (x *RecordSearch) GetUnsearchedRecords() uint32 {
+	if x != nil {
+		return x.UnsearchedRecords
+	}
+	return 0
+}
+
 type RecordToCancel struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Partition     uint32                 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
@@ -6630,7 +6706,7 @@ type RecordToCancel struct {
 
 func (x *RecordToCancel) Reset() {
 	*x = RecordToCancel{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[74]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6642,7 +6718,7 @@ func (x *RecordToCancel) String() string {
 func (*RecordToCancel) ProtoMessage() {}
 
 func (x *RecordToCancel) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[74]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6655,7 +6731,7 @@ func (x *RecordToCancel) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordToCancel.ProtoReflect.Descriptor instead.
 func (*RecordToCancel) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{74}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *RecordToCancel) GetPartition() uint32 {
@@ -6687,7 +6763,7 @@ type CancelRecordsRequest struct {
 
 func (x *CancelRecordsRequest) Reset() {
 	*x = CancelRecordsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[75]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6699,7 +6775,7 @@ func (x *CancelRecordsRequest) String() string {
 func (*CancelRecordsRequest) ProtoMessage() {}
 
 func (x *CancelRecordsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[75]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6712,7 +6788,7 @@ func (x *CancelRecordsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelRecordsRequest.ProtoReflect.Descriptor instead.
 func (*CancelRecordsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{75}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *CancelRecordsRequest) GetTopic() string {
@@ -6776,7 +6852,7 @@ type CancelResult struct {
 
 func (x *CancelResult) Reset() {
 	*x = CancelResult{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[76]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6788,7 +6864,7 @@ func (x *CancelResult) String() string {
 func (*CancelResult) ProtoMessage() {}
 
 func (x *CancelResult) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[76]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6801,7 +6877,7 @@ func (x *CancelResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelResult.ProtoReflect.Descriptor instead.
 func (*CancelResult) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{76}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *CancelResult) GetPartition() uint32 {
@@ -6843,7 +6919,7 @@ type CancelRecordsResponse struct {
 
 func (x *CancelRecordsResponse) Reset() {
 	*x = CancelRecordsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[77]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6855,7 +6931,7 @@ func (x *CancelRecordsResponse) String() string {
 func (*CancelRecordsResponse) ProtoMessage() {}
 
 func (x *CancelRecordsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[77]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6868,7 +6944,7 @@ func (x *CancelRecordsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelRecordsResponse.ProtoReflect.Descriptor instead.
 func (*CancelRecordsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *CancelRecordsResponse) GetResults() []*CancelResult {
@@ -6921,7 +6997,7 @@ type RedriveRequest struct {
 
 func (x *RedriveRequest) Reset() {
 	*x = RedriveRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[78]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6933,7 +7009,7 @@ func (x *RedriveRequest) String() string {
 func (*RedriveRequest) ProtoMessage() {}
 
 func (x *RedriveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[78]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6946,7 +7022,7 @@ func (x *RedriveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveRequest.ProtoReflect.Descriptor instead.
 func (*RedriveRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *RedriveRequest) GetDeadLetterTopic() string {
@@ -7107,7 +7183,7 @@ type RedriveSelection struct {
 
 func (x *RedriveSelection) Reset() {
 	*x = RedriveSelection{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[79]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7119,7 +7195,7 @@ func (x *RedriveSelection) String() string {
 func (*RedriveSelection) ProtoMessage() {}
 
 func (x *RedriveSelection) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[79]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7132,7 +7208,7 @@ func (x *RedriveSelection) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveSelection.ProtoReflect.Descriptor instead.
 func (*RedriveSelection) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{79}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *RedriveSelection) GetDeadLetterTopic() string {
@@ -7165,7 +7241,7 @@ type RedriveResponse struct {
 
 func (x *RedriveResponse) Reset() {
 	*x = RedriveResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[80]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7177,7 +7253,7 @@ func (x *RedriveResponse) String() string {
 func (*RedriveResponse) ProtoMessage() {}
 
 func (x *RedriveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[80]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7190,7 +7266,7 @@ func (x *RedriveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveResponse.ProtoReflect.Descriptor instead.
 func (*RedriveResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{80}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *RedriveResponse) GetOperation() *Operation {
@@ -7208,7 +7284,7 @@ type GetClusterRequest struct {
 
 func (x *GetClusterRequest) Reset() {
 	*x = GetClusterRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[81]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7220,7 +7296,7 @@ func (x *GetClusterRequest) String() string {
 func (*GetClusterRequest) ProtoMessage() {}
 
 func (x *GetClusterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[81]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7233,7 +7309,7 @@ func (x *GetClusterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterRequest.ProtoReflect.Descriptor instead.
 func (*GetClusterRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{81}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 type Problem struct {
@@ -7255,7 +7331,7 @@ type Problem struct {
 
 func (x *Problem) Reset() {
 	*x = Problem{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7267,7 +7343,7 @@ func (x *Problem) String() string {
 func (*Problem) ProtoMessage() {}
 
 func (x *Problem) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7280,7 +7356,7 @@ func (x *Problem) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Problem.ProtoReflect.Descriptor instead.
 func (*Problem) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{82}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *Problem) GetKind() string {
@@ -7410,7 +7486,7 @@ type NodeInfo struct {
 
 func (x *NodeInfo) Reset() {
 	*x = NodeInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7422,7 +7498,7 @@ func (x *NodeInfo) String() string {
 func (*NodeInfo) ProtoMessage() {}
 
 func (x *NodeInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7435,7 +7511,7 @@ func (x *NodeInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeInfo.ProtoReflect.Descriptor instead.
 func (*NodeInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{83}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *NodeInfo) GetNodeId() uint64 {
@@ -7741,7 +7817,7 @@ type PortExposure struct {
 
 func (x *PortExposure) Reset() {
 	*x = PortExposure{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7753,7 +7829,7 @@ func (x *PortExposure) String() string {
 func (*PortExposure) ProtoMessage() {}
 
 func (x *PortExposure) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7766,7 +7842,7 @@ func (x *PortExposure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PortExposure.ProtoReflect.Descriptor instead.
 func (*PortExposure) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{84}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *PortExposure) GetProblems() []string {
@@ -7789,7 +7865,7 @@ type EncryptionInfo struct {
 
 func (x *EncryptionInfo) Reset() {
 	*x = EncryptionInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7801,7 +7877,7 @@ func (x *EncryptionInfo) String() string {
 func (*EncryptionInfo) ProtoMessage() {}
 
 func (x *EncryptionInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7814,7 +7890,7 @@ func (x *EncryptionInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EncryptionInfo.ProtoReflect.Descriptor instead.
 func (*EncryptionInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{85}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *EncryptionInfo) GetIsComplete() bool {
@@ -7866,7 +7942,7 @@ type SetAsideDirectory struct {
 
 func (x *SetAsideDirectory) Reset() {
 	*x = SetAsideDirectory{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7878,7 +7954,7 @@ func (x *SetAsideDirectory) String() string {
 func (*SetAsideDirectory) ProtoMessage() {}
 
 func (x *SetAsideDirectory) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7891,7 +7967,7 @@ func (x *SetAsideDirectory) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetAsideDirectory.ProtoReflect.Descriptor instead.
 func (*SetAsideDirectory) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{86}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *SetAsideDirectory) GetPath() string {
@@ -7945,7 +8021,7 @@ type DeleteSetAsideRequest struct {
 
 func (x *DeleteSetAsideRequest) Reset() {
 	*x = DeleteSetAsideRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7957,7 +8033,7 @@ func (x *DeleteSetAsideRequest) String() string {
 func (*DeleteSetAsideRequest) ProtoMessage() {}
 
 func (x *DeleteSetAsideRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7970,7 +8046,7 @@ func (x *DeleteSetAsideRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteSetAsideRequest.ProtoReflect.Descriptor instead.
 func (*DeleteSetAsideRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{87}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *DeleteSetAsideRequest) GetNodeId() uint64 {
@@ -7989,7 +8065,7 @@ type DeleteSetAsideResponse struct {
 
 func (x *DeleteSetAsideResponse) Reset() {
 	*x = DeleteSetAsideResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8001,7 +8077,7 @@ func (x *DeleteSetAsideResponse) String() string {
 func (*DeleteSetAsideResponse) ProtoMessage() {}
 
 func (x *DeleteSetAsideResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8014,7 +8090,7 @@ func (x *DeleteSetAsideResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteSetAsideResponse.ProtoReflect.Descriptor instead.
 func (*DeleteSetAsideResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{88}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *DeleteSetAsideResponse) GetDeleted() []*SetAsideDirectory {
@@ -8038,7 +8114,7 @@ type TransferProgress struct {
 
 func (x *TransferProgress) Reset() {
 	*x = TransferProgress{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8050,7 +8126,7 @@ func (x *TransferProgress) String() string {
 func (*TransferProgress) ProtoMessage() {}
 
 func (x *TransferProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8063,7 +8139,7 @@ func (x *TransferProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferProgress.ProtoReflect.Descriptor instead.
 func (*TransferProgress) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{89}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *TransferProgress) GetDoneBytes() uint64 {
@@ -8121,7 +8197,7 @@ type TransferInfo struct {
 
 func (x *TransferInfo) Reset() {
 	*x = TransferInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8133,7 +8209,7 @@ func (x *TransferInfo) String() string {
 func (*TransferInfo) ProtoMessage() {}
 
 func (x *TransferInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8146,7 +8222,7 @@ func (x *TransferInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferInfo.ProtoReflect.Descriptor instead.
 func (*TransferInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{90}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *TransferInfo) GetKind() TransferKind {
@@ -8198,7 +8274,7 @@ type NodeTransfers struct {
 
 func (x *NodeTransfers) Reset() {
 	*x = NodeTransfers{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8210,7 +8286,7 @@ func (x *NodeTransfers) String() string {
 func (*NodeTransfers) ProtoMessage() {}
 
 func (x *NodeTransfers) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8223,7 +8299,7 @@ func (x *NodeTransfers) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeTransfers.ProtoReflect.Descriptor instead.
 func (*NodeTransfers) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{91}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *NodeTransfers) GetLimitBytesPerS() uint64 {
@@ -8277,7 +8353,7 @@ type SetTransferLimitRequest struct {
 
 func (x *SetTransferLimitRequest) Reset() {
 	*x = SetTransferLimitRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8289,7 +8365,7 @@ func (x *SetTransferLimitRequest) String() string {
 func (*SetTransferLimitRequest) ProtoMessage() {}
 
 func (x *SetTransferLimitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8302,7 +8378,7 @@ func (x *SetTransferLimitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetTransferLimitRequest.ProtoReflect.Descriptor instead.
 func (*SetTransferLimitRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{92}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *SetTransferLimitRequest) GetBytesPerS() uint64 {
@@ -8320,7 +8396,7 @@ type SetTransferLimitResponse struct {
 
 func (x *SetTransferLimitResponse) Reset() {
 	*x = SetTransferLimitResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8332,7 +8408,7 @@ func (x *SetTransferLimitResponse) String() string {
 func (*SetTransferLimitResponse) ProtoMessage() {}
 
 func (x *SetTransferLimitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8345,7 +8421,7 @@ func (x *SetTransferLimitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetTransferLimitResponse.ProtoReflect.Descriptor instead.
 func (*SetTransferLimitResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{93}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{94}
 }
 
 type OwnRemoteStoreRequest struct {
@@ -8356,7 +8432,7 @@ type OwnRemoteStoreRequest struct {
 
 func (x *OwnRemoteStoreRequest) Reset() {
 	*x = OwnRemoteStoreRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8368,7 +8444,7 @@ func (x *OwnRemoteStoreRequest) String() string {
 func (*OwnRemoteStoreRequest) ProtoMessage() {}
 
 func (x *OwnRemoteStoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8381,7 +8457,7 @@ func (x *OwnRemoteStoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OwnRemoteStoreRequest.ProtoReflect.Descriptor instead.
 func (*OwnRemoteStoreRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{94}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{95}
 }
 
 type OwnRemoteStoreResponse struct {
@@ -8393,7 +8469,7 @@ type OwnRemoteStoreResponse struct {
 
 func (x *OwnRemoteStoreResponse) Reset() {
 	*x = OwnRemoteStoreResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8405,7 +8481,7 @@ func (x *OwnRemoteStoreResponse) String() string {
 func (*OwnRemoteStoreResponse) ProtoMessage() {}
 
 func (x *OwnRemoteStoreResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8418,7 +8494,7 @@ func (x *OwnRemoteStoreResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OwnRemoteStoreResponse.ProtoReflect.Descriptor instead.
 func (*OwnRemoteStoreResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{95}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *OwnRemoteStoreResponse) GetChanged() bool {
@@ -8444,7 +8520,7 @@ type WorkerInfo struct {
 
 func (x *WorkerInfo) Reset() {
 	*x = WorkerInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8456,7 +8532,7 @@ func (x *WorkerInfo) String() string {
 func (*WorkerInfo) ProtoMessage() {}
 
 func (x *WorkerInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8469,7 +8545,7 @@ func (x *WorkerInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkerInfo.ProtoReflect.Descriptor instead.
 func (*WorkerInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{96}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *WorkerInfo) GetWorker() uint32 {
@@ -8539,7 +8615,7 @@ type FeatureInfo struct {
 
 func (x *FeatureInfo) Reset() {
 	*x = FeatureInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8551,7 +8627,7 @@ func (x *FeatureInfo) String() string {
 func (*FeatureInfo) ProtoMessage() {}
 
 func (x *FeatureInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8564,7 +8640,7 @@ func (x *FeatureInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FeatureInfo.ProtoReflect.Descriptor instead.
 func (*FeatureInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{97}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *FeatureInfo) GetFeature() Feature {
@@ -8602,7 +8678,7 @@ type ClusterCounts struct {
 
 func (x *ClusterCounts) Reset() {
 	*x = ClusterCounts{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8614,7 +8690,7 @@ func (x *ClusterCounts) String() string {
 func (*ClusterCounts) ProtoMessage() {}
 
 func (x *ClusterCounts) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8627,7 +8703,7 @@ func (x *ClusterCounts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterCounts.ProtoReflect.Descriptor instead.
 func (*ClusterCounts) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{98}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *ClusterCounts) GetTopics() uint32 {
@@ -8696,7 +8772,7 @@ type GetClusterResponse struct {
 
 func (x *GetClusterResponse) Reset() {
 	*x = GetClusterResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8708,7 +8784,7 @@ func (x *GetClusterResponse) String() string {
 func (*GetClusterResponse) ProtoMessage() {}
 
 func (x *GetClusterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8721,7 +8797,7 @@ func (x *GetClusterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterResponse.ProtoReflect.Descriptor instead.
 func (*GetClusterResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{99}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{100}
 }
 
 func (x *GetClusterResponse) GetClusterId() string {
@@ -8846,7 +8922,7 @@ type AddNodeRequest struct {
 
 func (x *AddNodeRequest) Reset() {
 	*x = AddNodeRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8858,7 +8934,7 @@ func (x *AddNodeRequest) String() string {
 func (*AddNodeRequest) ProtoMessage() {}
 
 func (x *AddNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8871,7 +8947,7 @@ func (x *AddNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddNodeRequest.ProtoReflect.Descriptor instead.
 func (*AddNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{100}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *AddNodeRequest) GetNodeId() uint64 {
@@ -8897,7 +8973,7 @@ type AddNodeResponse struct {
 
 func (x *AddNodeResponse) Reset() {
 	*x = AddNodeResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8909,7 +8985,7 @@ func (x *AddNodeResponse) String() string {
 func (*AddNodeResponse) ProtoMessage() {}
 
 func (x *AddNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8922,7 +8998,7 @@ func (x *AddNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddNodeResponse.ProtoReflect.Descriptor instead.
 func (*AddNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{101}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{102}
 }
 
 func (x *AddNodeResponse) GetOperation() *Operation {
@@ -8942,7 +9018,7 @@ type DrainNodeRequest struct {
 
 func (x *DrainNodeRequest) Reset() {
 	*x = DrainNodeRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8954,7 +9030,7 @@ func (x *DrainNodeRequest) String() string {
 func (*DrainNodeRequest) ProtoMessage() {}
 
 func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8967,7 +9043,7 @@ func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*DrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{102}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{103}
 }
 
 func (x *DrainNodeRequest) GetNodeId() uint64 {
@@ -8993,7 +9069,7 @@ type DrainNodeResponse struct {
 
 func (x *DrainNodeResponse) Reset() {
 	*x = DrainNodeResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9005,7 +9081,7 @@ func (x *DrainNodeResponse) String() string {
 func (*DrainNodeResponse) ProtoMessage() {}
 
 func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9018,7 +9094,7 @@ func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*DrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{103}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{104}
 }
 
 func (x *DrainNodeResponse) GetOperation() *Operation {
@@ -9038,7 +9114,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9050,7 +9126,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9063,7 +9139,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{104}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{105}
 }
 
 func (x *RemoveNodeRequest) GetNodeId() uint64 {
@@ -9089,7 +9165,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9101,7 +9177,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9114,7 +9190,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{105}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{106}
 }
 
 func (x *RemoveNodeResponse) GetOperation() *Operation {
@@ -9136,7 +9212,7 @@ type MoveReplicaRequest struct {
 
 func (x *MoveReplicaRequest) Reset() {
 	*x = MoveReplicaRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9148,7 +9224,7 @@ func (x *MoveReplicaRequest) String() string {
 func (*MoveReplicaRequest) ProtoMessage() {}
 
 func (x *MoveReplicaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9161,7 +9237,7 @@ func (x *MoveReplicaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveReplicaRequest.ProtoReflect.Descriptor instead.
 func (*MoveReplicaRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{106}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{107}
 }
 
 func (x *MoveReplicaRequest) GetTopic() string {
@@ -9201,7 +9277,7 @@ type MoveReplicaResponse struct {
 
 func (x *MoveReplicaResponse) Reset() {
 	*x = MoveReplicaResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9213,7 +9289,7 @@ func (x *MoveReplicaResponse) String() string {
 func (*MoveReplicaResponse) ProtoMessage() {}
 
 func (x *MoveReplicaResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9226,7 +9302,7 @@ func (x *MoveReplicaResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveReplicaResponse.ProtoReflect.Descriptor instead.
 func (*MoveReplicaResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{107}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{108}
 }
 
 func (x *MoveReplicaResponse) GetOperation() *Operation {
@@ -9247,7 +9323,7 @@ type TransferLeaderRequest struct {
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9259,7 +9335,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9272,7 +9348,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{108}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{109}
 }
 
 func (x *TransferLeaderRequest) GetTopic() string {
@@ -9305,7 +9381,7 @@ type TransferLeaderResponse struct {
 
 func (x *TransferLeaderResponse) Reset() {
 	*x = TransferLeaderResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9317,7 +9393,7 @@ func (x *TransferLeaderResponse) String() string {
 func (*TransferLeaderResponse) ProtoMessage() {}
 
 func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9330,7 +9406,7 @@ func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{109}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{110}
 }
 
 func (x *TransferLeaderResponse) GetLeader() *Leader {
@@ -9351,7 +9427,7 @@ type RecoverPartitionRequest struct {
 
 func (x *RecoverPartitionRequest) Reset() {
 	*x = RecoverPartitionRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9363,7 +9439,7 @@ func (x *RecoverPartitionRequest) String() string {
 func (*RecoverPartitionRequest) ProtoMessage() {}
 
 func (x *RecoverPartitionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9376,7 +9452,7 @@ func (x *RecoverPartitionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverPartitionRequest.ProtoReflect.Descriptor instead.
 func (*RecoverPartitionRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{110}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{111}
 }
 
 func (x *RecoverPartitionRequest) GetTopic() string {
@@ -9409,7 +9485,7 @@ type RecoverPartitionResponse struct {
 
 func (x *RecoverPartitionResponse) Reset() {
 	*x = RecoverPartitionResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9421,7 +9497,7 @@ func (x *RecoverPartitionResponse) String() string {
 func (*RecoverPartitionResponse) ProtoMessage() {}
 
 func (x *RecoverPartitionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9434,7 +9510,7 @@ func (x *RecoverPartitionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverPartitionResponse.ProtoReflect.Descriptor instead.
 func (*RecoverPartitionResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{111}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{112}
 }
 
 func (x *RecoverPartitionResponse) GetLeader() *Leader {
@@ -9471,7 +9547,7 @@ type Operation struct {
 
 func (x *Operation) Reset() {
 	*x = Operation{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9483,7 +9559,7 @@ func (x *Operation) String() string {
 func (*Operation) ProtoMessage() {}
 
 func (x *Operation) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9496,7 +9572,7 @@ func (x *Operation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operation.ProtoReflect.Descriptor instead.
 func (*Operation) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{112}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{113}
 }
 
 func (x *Operation) GetOperationId() string {
@@ -9643,7 +9719,7 @@ type GetOperationRequest struct {
 
 func (x *GetOperationRequest) Reset() {
 	*x = GetOperationRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9655,7 +9731,7 @@ func (x *GetOperationRequest) String() string {
 func (*GetOperationRequest) ProtoMessage() {}
 
 func (x *GetOperationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9668,7 +9744,7 @@ func (x *GetOperationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOperationRequest.ProtoReflect.Descriptor instead.
 func (*GetOperationRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{113}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{114}
 }
 
 func (x *GetOperationRequest) GetOperationId() string {
@@ -9701,7 +9777,7 @@ type GetOperationResponse struct {
 
 func (x *GetOperationResponse) Reset() {
 	*x = GetOperationResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9713,7 +9789,7 @@ func (x *GetOperationResponse) String() string {
 func (*GetOperationResponse) ProtoMessage() {}
 
 func (x *GetOperationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9726,7 +9802,7 @@ func (x *GetOperationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOperationResponse.ProtoReflect.Descriptor instead.
 func (*GetOperationResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{114}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{115}
 }
 
 func (x *GetOperationResponse) GetOperation() *Operation {
@@ -9745,7 +9821,7 @@ type CancelOperationRequest struct {
 
 func (x *CancelOperationRequest) Reset() {
 	*x = CancelOperationRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9757,7 +9833,7 @@ func (x *CancelOperationRequest) String() string {
 func (*CancelOperationRequest) ProtoMessage() {}
 
 func (x *CancelOperationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9770,7 +9846,7 @@ func (x *CancelOperationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelOperationRequest.ProtoReflect.Descriptor instead.
 func (*CancelOperationRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{115}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{116}
 }
 
 func (x *CancelOperationRequest) GetOperationId() string {
@@ -9789,7 +9865,7 @@ type CancelOperationResponse struct {
 
 func (x *CancelOperationResponse) Reset() {
 	*x = CancelOperationResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9801,7 +9877,7 @@ func (x *CancelOperationResponse) String() string {
 func (*CancelOperationResponse) ProtoMessage() {}
 
 func (x *CancelOperationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9814,7 +9890,7 @@ func (x *CancelOperationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelOperationResponse.ProtoReflect.Descriptor instead.
 func (*CancelOperationResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{116}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{117}
 }
 
 func (x *CancelOperationResponse) GetOperation() *Operation {
@@ -9836,7 +9912,7 @@ type ListOperationsRequest struct {
 
 func (x *ListOperationsRequest) Reset() {
 	*x = ListOperationsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9848,7 +9924,7 @@ func (x *ListOperationsRequest) String() string {
 func (*ListOperationsRequest) ProtoMessage() {}
 
 func (x *ListOperationsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9861,7 +9937,7 @@ func (x *ListOperationsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOperationsRequest.ProtoReflect.Descriptor instead.
 func (*ListOperationsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{117}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{118}
 }
 
 func (x *ListOperationsRequest) GetRunningOnly() bool {
@@ -9902,7 +9978,7 @@ type ListOperationsResponse struct {
 
 func (x *ListOperationsResponse) Reset() {
 	*x = ListOperationsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9914,7 +9990,7 @@ func (x *ListOperationsResponse) String() string {
 func (*ListOperationsResponse) ProtoMessage() {}
 
 func (x *ListOperationsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9927,7 +10003,7 @@ func (x *ListOperationsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOperationsResponse.ProtoReflect.Descriptor instead.
 func (*ListOperationsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{118}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{119}
 }
 
 func (x *ListOperationsResponse) GetOperations() []*Operation {
@@ -9958,7 +10034,7 @@ type ScannedRange struct {
 
 func (x *ScannedRange) Reset() {
 	*x = ScannedRange{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9970,7 +10046,7 @@ func (x *ScannedRange) String() string {
 func (*ScannedRange) ProtoMessage() {}
 
 func (x *ScannedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9983,7 +10059,7 @@ func (x *ScannedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScannedRange.ProtoReflect.Descriptor instead.
 func (*ScannedRange) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{119}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{120}
 }
 
 func (x *ScannedRange) GetPartition() uint32 {
@@ -10040,7 +10116,7 @@ type SummarizeDeadLettersRequest struct {
 
 func (x *SummarizeDeadLettersRequest) Reset() {
 	*x = SummarizeDeadLettersRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10052,7 +10128,7 @@ func (x *SummarizeDeadLettersRequest) String() string {
 func (*SummarizeDeadLettersRequest) ProtoMessage() {}
 
 func (x *SummarizeDeadLettersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10065,7 +10141,7 @@ func (x *SummarizeDeadLettersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SummarizeDeadLettersRequest.ProtoReflect.Descriptor instead.
 func (*SummarizeDeadLettersRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{120}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{121}
 }
 
 func (x *SummarizeDeadLettersRequest) GetDeadLetterTopic() string {
@@ -10111,7 +10187,7 @@ type DeadLetterGroup struct {
 
 func (x *DeadLetterGroup) Reset() {
 	*x = DeadLetterGroup{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10123,7 +10199,7 @@ func (x *DeadLetterGroup) String() string {
 func (*DeadLetterGroup) ProtoMessage() {}
 
 func (x *DeadLetterGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10136,7 +10212,7 @@ func (x *DeadLetterGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLetterGroup.ProtoReflect.Descriptor instead.
 func (*DeadLetterGroup) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{121}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{122}
 }
 
 func (x *DeadLetterGroup) GetSourceTopic() string {
@@ -10202,7 +10278,7 @@ type SummarizeDeadLettersResponse struct {
 
 func (x *SummarizeDeadLettersResponse) Reset() {
 	*x = SummarizeDeadLettersResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10214,7 +10290,7 @@ func (x *SummarizeDeadLettersResponse) String() string {
 func (*SummarizeDeadLettersResponse) ProtoMessage() {}
 
 func (x *SummarizeDeadLettersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10227,7 +10303,7 @@ func (x *SummarizeDeadLettersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SummarizeDeadLettersResponse.ProtoReflect.Descriptor instead.
 func (*SummarizeDeadLettersResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{122}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{123}
 }
 
 func (x *SummarizeDeadLettersResponse) GetGroups() []*DeadLetterGroup {
@@ -10284,7 +10360,7 @@ type ListedDeadLetter struct {
 
 func (x *ListedDeadLetter) Reset() {
 	*x = ListedDeadLetter{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10296,7 +10372,7 @@ func (x *ListedDeadLetter) String() string {
 func (*ListedDeadLetter) ProtoMessage() {}
 
 func (x *ListedDeadLetter) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10309,7 +10385,7 @@ func (x *ListedDeadLetter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListedDeadLetter.ProtoReflect.Descriptor instead.
 func (*ListedDeadLetter) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{123}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{124}
 }
 
 func (x *ListedDeadLetter) GetPartition() uint32 {
@@ -10359,7 +10435,7 @@ type TraceRecordRequest struct {
 
 func (x *TraceRecordRequest) Reset() {
 	*x = TraceRecordRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10371,7 +10447,7 @@ func (x *TraceRecordRequest) String() string {
 func (*TraceRecordRequest) ProtoMessage() {}
 
 func (x *TraceRecordRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10384,7 +10460,7 @@ func (x *TraceRecordRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceRecordRequest.ProtoReflect.Descriptor instead.
 func (*TraceRecordRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{124}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{125}
 }
 
 func (x *TraceRecordRequest) GetTopic() string {
@@ -10491,7 +10567,7 @@ type TraceRecordResponse struct {
 
 func (x *TraceRecordResponse) Reset() {
 	*x = TraceRecordResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10503,7 +10579,7 @@ func (x *TraceRecordResponse) String() string {
 func (*TraceRecordResponse) ProtoMessage() {}
 
 func (x *TraceRecordResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10516,7 +10592,7 @@ func (x *TraceRecordResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceRecordResponse.ProtoReflect.Descriptor instead.
 func (*TraceRecordResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{125}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{126}
 }
 
 func (x *TraceRecordResponse) GetTraces() []*RecordTrace {
@@ -10577,7 +10653,7 @@ type RecordTrace struct {
 
 func (x *RecordTrace) Reset() {
 	*x = RecordTrace{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[127]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10589,7 +10665,7 @@ func (x *RecordTrace) String() string {
 func (*RecordTrace) ProtoMessage() {}
 
 func (x *RecordTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[127]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10602,7 +10678,7 @@ func (x *RecordTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordTrace.ProtoReflect.Descriptor instead.
 func (*RecordTrace) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{126}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{127}
 }
 
 func (x *RecordTrace) GetTopic() string {
@@ -10722,7 +10798,7 @@ type TracedProducer struct {
 
 func (x *TracedProducer) Reset() {
 	*x = TracedProducer{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[127]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[128]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10734,7 +10810,7 @@ func (x *TracedProducer) String() string {
 func (*TracedProducer) ProtoMessage() {}
 
 func (x *TracedProducer) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[127]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[128]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10747,7 +10823,7 @@ func (x *TracedProducer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedProducer.ProtoReflect.Descriptor instead.
 func (*TracedProducer) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{127}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{128}
 }
 
 func (x *TracedProducer) GetProducerId() uint64 {
@@ -10791,7 +10867,7 @@ type RecordOrigin struct {
 
 func (x *RecordOrigin) Reset() {
 	*x = RecordOrigin{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[128]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[129]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10803,7 +10879,7 @@ func (x *RecordOrigin) String() string {
 func (*RecordOrigin) ProtoMessage() {}
 
 func (x *RecordOrigin) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[128]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[129]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10816,7 +10892,7 @@ func (x *RecordOrigin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordOrigin.ProtoReflect.Descriptor instead.
 func (*RecordOrigin) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{128}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{129}
 }
 
 func (x *RecordOrigin) GetKind() OriginKind {
@@ -10865,7 +10941,7 @@ type SubscriptionTrace struct {
 
 func (x *SubscriptionTrace) Reset() {
 	*x = SubscriptionTrace{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[129]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[130]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10877,7 +10953,7 @@ func (x *SubscriptionTrace) String() string {
 func (*SubscriptionTrace) ProtoMessage() {}
 
 func (x *SubscriptionTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[129]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[130]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10890,7 +10966,7 @@ func (x *SubscriptionTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionTrace.ProtoReflect.Descriptor instead.
 func (*SubscriptionTrace) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{129}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{130}
 }
 
 func (x *SubscriptionTrace) GetName() string {
@@ -10927,7 +11003,7 @@ type TraceWait struct {
 
 func (x *TraceWait) Reset() {
 	*x = TraceWait{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[130]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[131]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10939,7 +11015,7 @@ func (x *TraceWait) String() string {
 func (*TraceWait) ProtoMessage() {}
 
 func (x *TraceWait) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[130]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[131]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10952,7 +11028,7 @@ func (x *TraceWait) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceWait.ProtoReflect.Descriptor instead.
 func (*TraceWait) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{130}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{131}
 }
 
 func (x *TraceWait) GetReason() WaitReason {
@@ -11000,7 +11076,7 @@ type TracedAttempt struct {
 
 func (x *TracedAttempt) Reset() {
 	*x = TracedAttempt{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[131]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[132]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11012,7 +11088,7 @@ func (x *TracedAttempt) String() string {
 func (*TracedAttempt) ProtoMessage() {}
 
 func (x *TracedAttempt) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[131]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[132]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11025,7 +11101,7 @@ func (x *TracedAttempt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedAttempt.ProtoReflect.Descriptor instead.
 func (*TracedAttempt) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{131}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{132}
 }
 
 func (x *TracedAttempt) GetAtMs() int64 {
@@ -11054,7 +11130,7 @@ type TracedHolder struct {
 
 func (x *TracedHolder) Reset() {
 	*x = TracedHolder{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[132]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[133]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11066,7 +11142,7 @@ func (x *TracedHolder) String() string {
 func (*TracedHolder) ProtoMessage() {}
 
 func (x *TracedHolder) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[132]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[133]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11079,7 +11155,7 @@ func (x *TracedHolder) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedHolder.ProtoReflect.Descriptor instead.
 func (*TracedHolder) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{132}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{133}
 }
 
 func (x *TracedHolder) GetSessionId() string {
@@ -11122,7 +11198,7 @@ type TracedDeadLetter struct {
 
 func (x *TracedDeadLetter) Reset() {
 	*x = TracedDeadLetter{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[133]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[134]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11134,7 +11210,7 @@ func (x *TracedDeadLetter) String() string {
 func (*TracedDeadLetter) ProtoMessage() {}
 
 func (x *TracedDeadLetter) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[133]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[134]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11147,7 +11223,7 @@ func (x *TracedDeadLetter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedDeadLetter.ProtoReflect.Descriptor instead.
 func (*TracedDeadLetter) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{133}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{134}
 }
 
 func (x *TracedDeadLetter) GetTopic() string {
@@ -11199,7 +11275,7 @@ type DeliveryTrace struct {
 
 func (x *DeliveryTrace) Reset() {
 	*x = DeliveryTrace{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[134]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[135]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11211,7 +11287,7 @@ func (x *DeliveryTrace) String() string {
 func (*DeliveryTrace) ProtoMessage() {}
 
 func (x *DeliveryTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[134]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[135]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11224,7 +11300,7 @@ func (x *DeliveryTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeliveryTrace.ProtoReflect.Descriptor instead.
 func (*DeliveryTrace) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{134}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{135}
 }
 
 func (x *DeliveryTrace) GetOffset() uint64 {
@@ -11328,7 +11404,7 @@ type GetStatisticsRequest struct {
 
 func (x *GetStatisticsRequest) Reset() {
 	*x = GetStatisticsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[135]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[136]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11340,7 +11416,7 @@ func (x *GetStatisticsRequest) String() string {
 func (*GetStatisticsRequest) ProtoMessage() {}
 
 func (x *GetStatisticsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[135]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[136]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11353,7 +11429,7 @@ func (x *GetStatisticsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsRequest.ProtoReflect.Descriptor instead.
 func (*GetStatisticsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{135}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{136}
 }
 
 func (x *GetStatisticsRequest) GetTopics() []string {
@@ -11381,7 +11457,7 @@ type LatencyHistogram struct {
 
 func (x *LatencyHistogram) Reset() {
 	*x = LatencyHistogram{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[136]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[137]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11393,7 +11469,7 @@ func (x *LatencyHistogram) String() string {
 func (*LatencyHistogram) ProtoMessage() {}
 
 func (x *LatencyHistogram) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[136]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[137]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11406,7 +11482,7 @@ func (x *LatencyHistogram) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LatencyHistogram.ProtoReflect.Descriptor instead.
 func (*LatencyHistogram) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{136}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{137}
 }
 
 func (x *LatencyHistogram) GetBoundsSeconds() []float64 {
@@ -11453,7 +11529,7 @@ type NodeStatistics struct {
 
 func (x *NodeStatistics) Reset() {
 	*x = NodeStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[137]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[138]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11465,7 +11541,7 @@ func (x *NodeStatistics) String() string {
 func (*NodeStatistics) ProtoMessage() {}
 
 func (x *NodeStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[137]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[138]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11478,7 +11554,7 @@ func (x *NodeStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatistics.ProtoReflect.Descriptor instead.
 func (*NodeStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{137}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{138}
 }
 
 func (x *NodeStatistics) GetNodeId() uint64 {
@@ -11598,7 +11674,7 @@ type ProtocolStatistics struct {
 
 func (x *ProtocolStatistics) Reset() {
 	*x = ProtocolStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[138]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[139]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11610,7 +11686,7 @@ func (x *ProtocolStatistics) String() string {
 func (*ProtocolStatistics) ProtoMessage() {}
 
 func (x *ProtocolStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[138]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[139]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11623,7 +11699,7 @@ func (x *ProtocolStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProtocolStatistics.ProtoReflect.Descriptor instead.
 func (*ProtocolStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{138}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{139}
 }
 
 func (x *ProtocolStatistics) GetProtocol() string {
@@ -11664,7 +11740,7 @@ type UnreachableNode struct {
 
 func (x *UnreachableNode) Reset() {
 	*x = UnreachableNode{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[139]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[140]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11676,7 +11752,7 @@ func (x *UnreachableNode) String() string {
 func (*UnreachableNode) ProtoMessage() {}
 
 func (x *UnreachableNode) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[139]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[140]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11689,7 +11765,7 @@ func (x *UnreachableNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnreachableNode.ProtoReflect.Descriptor instead.
 func (*UnreachableNode) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{139}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{140}
 }
 
 func (x *UnreachableNode) GetNodeId() uint64 {
@@ -11729,7 +11805,7 @@ type TopicStatistics struct {
 
 func (x *TopicStatistics) Reset() {
 	*x = TopicStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[140]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[141]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11741,7 +11817,7 @@ func (x *TopicStatistics) String() string {
 func (*TopicStatistics) ProtoMessage() {}
 
 func (x *TopicStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[140]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[141]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11754,7 +11830,7 @@ func (x *TopicStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicStatistics.ProtoReflect.Descriptor instead.
 func (*TopicStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{140}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{141}
 }
 
 func (x *TopicStatistics) GetName() string {
@@ -11905,7 +11981,7 @@ type SubscriptionStatistics struct {
 
 func (x *SubscriptionStatistics) Reset() {
 	*x = SubscriptionStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[141]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[142]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11917,7 +11993,7 @@ func (x *SubscriptionStatistics) String() string {
 func (*SubscriptionStatistics) ProtoMessage() {}
 
 func (x *SubscriptionStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[141]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[142]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11930,7 +12006,7 @@ func (x *SubscriptionStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionStatistics.ProtoReflect.Descriptor instead.
 func (*SubscriptionStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{141}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{142}
 }
 
 func (x *SubscriptionStatistics) GetTopic() string {
@@ -12198,7 +12274,7 @@ type StatisticsTotals struct {
 
 func (x *StatisticsTotals) Reset() {
 	*x = StatisticsTotals{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[142]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[143]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -12210,7 +12286,7 @@ func (x *StatisticsTotals) String() string {
 func (*StatisticsTotals) ProtoMessage() {}
 
 func (x *StatisticsTotals) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[142]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[143]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -12223,7 +12299,7 @@ func (x *StatisticsTotals) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatisticsTotals.ProtoReflect.Descriptor instead.
 func (*StatisticsTotals) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{142}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{143}
 }
 
 func (x *StatisticsTotals) GetTopics() uint32 {
@@ -12327,7 +12403,7 @@ type GetStatisticsResponse struct {
 
 func (x *GetStatisticsResponse) Reset() {
 	*x = GetStatisticsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[143]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[144]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -12339,7 +12415,7 @@ func (x *GetStatisticsResponse) String() string {
 func (*GetStatisticsResponse) ProtoMessage() {}
 
 func (x *GetStatisticsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[143]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[144]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -12352,7 +12428,7 @@ func (x *GetStatisticsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsResponse.ProtoReflect.Descriptor instead.
 func (*GetStatisticsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{143}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{144}
 }
 
 func (x *GetStatisticsResponse) GetNodes() []*NodeStatistics {
@@ -12431,7 +12507,7 @@ type GetStatisticsHistoryRequest struct {
 
 func (x *GetStatisticsHistoryRequest) Reset() {
 	*x = GetStatisticsHistoryRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[144]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[145]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -12443,7 +12519,7 @@ func (x *GetStatisticsHistoryRequest) String() string {
 func (*GetStatisticsHistoryRequest) ProtoMessage() {}
 
 func (x *GetStatisticsHistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[144]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[145]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -12456,7 +12532,7 @@ func (x *GetStatisticsHistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsHistoryRequest.ProtoReflect.Descriptor instead.
 func (*GetStatisticsHistoryRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{144}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{145}
 }
 
 func (x *GetStatisticsHistoryRequest) GetRangeMs() int64 {
@@ -12507,7 +12583,7 @@ type GetStatisticsHistoryResponse struct {
 
 func (x *GetStatisticsHistoryResponse) Reset() {
 	*x = GetStatisticsHistoryResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[145]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[146]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -12519,7 +12595,7 @@ func (x *GetStatisticsHistoryResponse) String() string {
 func (*GetStatisticsHistoryResponse) ProtoMessage() {}
 
 func (x *GetStatisticsHistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[145]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[146]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -12532,7 +12608,7 @@ func (x *GetStatisticsHistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsHistoryResponse.ProtoReflect.Descriptor instead.
 func (*GetStatisticsHistoryResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{145}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{146}
 }
 
 func (x *GetStatisticsHistoryResponse) GetStartMs() int64 {
@@ -12580,7 +12656,7 @@ type StatisticsSeries struct {
 
 func (x *StatisticsSeries) Reset() {
 	*x = StatisticsSeries{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[146]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[147]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -12592,7 +12668,7 @@ func (x *StatisticsSeries) String() string {
 func (*StatisticsSeries) ProtoMessage() {}
 
 func (x *StatisticsSeries) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[146]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[147]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -12605,7 +12681,7 @@ func (x *StatisticsSeries) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatisticsSeries.ProtoReflect.Descriptor instead.
 func (*StatisticsSeries) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{146}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{147}
 }
 
 func (x *StatisticsSeries) GetName() string {
@@ -13231,7 +13307,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x10_subscription_id\"R\n" +
 	"\rPurgeResponse\x12%\n" +
 	"\x0epurged_records\x18\x01 \x01(\x04R\rpurgedRecords\x12\x1a\n" +
-	"\bwarnings\x18\x02 \x03(\tR\bwarnings\"\x85\x04\n" +
+	"\bwarnings\x18\x02 \x03(\tR\bwarnings\"\x9d\x04\n" +
 	"\x14BrowseRecordsRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\"\n" +
 	"\fsubscription\x18\x02 \x01(\tR\fsubscription\x12,\n" +
@@ -13247,7 +13323,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"page_token\x18\n" +
 	" \x01(\tR\tpageToken\x124\n" +
 	"\x05start\x18\v \x01(\v2\x19.quorumq.v1.StartPositionH\x04R\x05start\x88\x01\x01\x12\x1a\n" +
-	"\bselector\x18\f \x01(\tR\bselectorB\x12\n" +
+	"\bselector\x18\f \x01(\tR\bselector\x12\x16\n" +
+	"\x06filter\x18\r \x01(\tR\x06filterB\x12\n" +
 	"\x10_subscription_idB\f\n" +
 	"\n" +
 	"_partitionB\x06\n" +
@@ -13274,10 +13351,16 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"_due_at_msB\t\n" +
 	"\a_recordB\x15\n" +
 	"\x13_dead_letter_reasonB\x11\n" +
-	"\x0f_given_up_at_ms\"t\n" +
+	"\x0f_given_up_at_ms\"\xb6\x01\n" +
 	"\x15BrowseRecordsResponse\x123\n" +
 	"\arecords\x18\x01 \x03(\v2\x19.quorumq.v1.BrowsedRecordR\arecords\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"F\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x125\n" +
+	"\x06search\x18\x03 \x01(\v2\x18.quorumq.v1.RecordSearchH\x00R\x06search\x88\x01\x01B\t\n" +
+	"\a_search\"\x9b\x01\n" +
+	"\fRecordSearch\x123\n" +
+	"\amatches\x18\x01 \x03(\v2\x19.quorumq.v1.BrowsedRecordR\amatches\x12'\n" +
+	"\x0fscanned_records\x18\x02 \x01(\rR\x0escannedRecords\x12-\n" +
+	"\x12unsearched_records\x18\x03 \x01(\rR\x11unsearchedRecords\"F\n" +
 	"\x0eRecordToCancel\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x04R\x06offset\"\xb1\x02\n" +
@@ -14089,7 +14172,7 @@ func file_quorumq_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_quorumq_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 15)
-var file_quorumq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 152)
+var file_quorumq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 153)
 var file_quorumq_v1_admin_proto_goTypes = []any{
 	(DedupOverflow)(0),                    // 0: quorumq.v1.DedupOverflow
 	(KeyHash)(0),                          // 1: quorumq.v1.KeyHash
@@ -14180,112 +14263,113 @@ var file_quorumq_v1_admin_proto_goTypes = []any{
 	(*BrowseRecordsRequest)(nil),          // 86: quorumq.v1.BrowseRecordsRequest
 	(*BrowsedRecord)(nil),                 // 87: quorumq.v1.BrowsedRecord
 	(*BrowseRecordsResponse)(nil),         // 88: quorumq.v1.BrowseRecordsResponse
-	(*RecordToCancel)(nil),                // 89: quorumq.v1.RecordToCancel
-	(*CancelRecordsRequest)(nil),          // 90: quorumq.v1.CancelRecordsRequest
-	(*CancelResult)(nil),                  // 91: quorumq.v1.CancelResult
-	(*CancelRecordsResponse)(nil),         // 92: quorumq.v1.CancelRecordsResponse
-	(*RedriveRequest)(nil),                // 93: quorumq.v1.RedriveRequest
-	(*RedriveSelection)(nil),              // 94: quorumq.v1.RedriveSelection
-	(*RedriveResponse)(nil),               // 95: quorumq.v1.RedriveResponse
-	(*GetClusterRequest)(nil),             // 96: quorumq.v1.GetClusterRequest
-	(*Problem)(nil),                       // 97: quorumq.v1.Problem
-	(*NodeInfo)(nil),                      // 98: quorumq.v1.NodeInfo
-	(*PortExposure)(nil),                  // 99: quorumq.v1.PortExposure
-	(*EncryptionInfo)(nil),                // 100: quorumq.v1.EncryptionInfo
-	(*SetAsideDirectory)(nil),             // 101: quorumq.v1.SetAsideDirectory
-	(*DeleteSetAsideRequest)(nil),         // 102: quorumq.v1.DeleteSetAsideRequest
-	(*DeleteSetAsideResponse)(nil),        // 103: quorumq.v1.DeleteSetAsideResponse
-	(*TransferProgress)(nil),              // 104: quorumq.v1.TransferProgress
-	(*TransferInfo)(nil),                  // 105: quorumq.v1.TransferInfo
-	(*NodeTransfers)(nil),                 // 106: quorumq.v1.NodeTransfers
-	(*SetTransferLimitRequest)(nil),       // 107: quorumq.v1.SetTransferLimitRequest
-	(*SetTransferLimitResponse)(nil),      // 108: quorumq.v1.SetTransferLimitResponse
-	(*OwnRemoteStoreRequest)(nil),         // 109: quorumq.v1.OwnRemoteStoreRequest
-	(*OwnRemoteStoreResponse)(nil),        // 110: quorumq.v1.OwnRemoteStoreResponse
-	(*WorkerInfo)(nil),                    // 111: quorumq.v1.WorkerInfo
-	(*FeatureInfo)(nil),                   // 112: quorumq.v1.FeatureInfo
-	(*ClusterCounts)(nil),                 // 113: quorumq.v1.ClusterCounts
-	(*GetClusterResponse)(nil),            // 114: quorumq.v1.GetClusterResponse
-	(*AddNodeRequest)(nil),                // 115: quorumq.v1.AddNodeRequest
-	(*AddNodeResponse)(nil),               // 116: quorumq.v1.AddNodeResponse
-	(*DrainNodeRequest)(nil),              // 117: quorumq.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),             // 118: quorumq.v1.DrainNodeResponse
-	(*RemoveNodeRequest)(nil),             // 119: quorumq.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),            // 120: quorumq.v1.RemoveNodeResponse
-	(*MoveReplicaRequest)(nil),            // 121: quorumq.v1.MoveReplicaRequest
-	(*MoveReplicaResponse)(nil),           // 122: quorumq.v1.MoveReplicaResponse
-	(*TransferLeaderRequest)(nil),         // 123: quorumq.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil),        // 124: quorumq.v1.TransferLeaderResponse
-	(*RecoverPartitionRequest)(nil),       // 125: quorumq.v1.RecoverPartitionRequest
-	(*RecoverPartitionResponse)(nil),      // 126: quorumq.v1.RecoverPartitionResponse
-	(*Operation)(nil),                     // 127: quorumq.v1.Operation
-	(*GetOperationRequest)(nil),           // 128: quorumq.v1.GetOperationRequest
-	(*GetOperationResponse)(nil),          // 129: quorumq.v1.GetOperationResponse
-	(*CancelOperationRequest)(nil),        // 130: quorumq.v1.CancelOperationRequest
-	(*CancelOperationResponse)(nil),       // 131: quorumq.v1.CancelOperationResponse
-	(*ListOperationsRequest)(nil),         // 132: quorumq.v1.ListOperationsRequest
-	(*ListOperationsResponse)(nil),        // 133: quorumq.v1.ListOperationsResponse
-	(*ScannedRange)(nil),                  // 134: quorumq.v1.ScannedRange
-	(*SummarizeDeadLettersRequest)(nil),   // 135: quorumq.v1.SummarizeDeadLettersRequest
-	(*DeadLetterGroup)(nil),               // 136: quorumq.v1.DeadLetterGroup
-	(*SummarizeDeadLettersResponse)(nil),  // 137: quorumq.v1.SummarizeDeadLettersResponse
-	(*ListedDeadLetter)(nil),              // 138: quorumq.v1.ListedDeadLetter
-	(*TraceRecordRequest)(nil),            // 139: quorumq.v1.TraceRecordRequest
-	(*TraceRecordResponse)(nil),           // 140: quorumq.v1.TraceRecordResponse
-	(*RecordTrace)(nil),                   // 141: quorumq.v1.RecordTrace
-	(*TracedProducer)(nil),                // 142: quorumq.v1.TracedProducer
-	(*RecordOrigin)(nil),                  // 143: quorumq.v1.RecordOrigin
-	(*SubscriptionTrace)(nil),             // 144: quorumq.v1.SubscriptionTrace
-	(*TraceWait)(nil),                     // 145: quorumq.v1.TraceWait
-	(*TracedAttempt)(nil),                 // 146: quorumq.v1.TracedAttempt
-	(*TracedHolder)(nil),                  // 147: quorumq.v1.TracedHolder
-	(*TracedDeadLetter)(nil),              // 148: quorumq.v1.TracedDeadLetter
-	(*DeliveryTrace)(nil),                 // 149: quorumq.v1.DeliveryTrace
-	(*GetStatisticsRequest)(nil),          // 150: quorumq.v1.GetStatisticsRequest
-	(*LatencyHistogram)(nil),              // 151: quorumq.v1.LatencyHistogram
-	(*NodeStatistics)(nil),                // 152: quorumq.v1.NodeStatistics
-	(*ProtocolStatistics)(nil),            // 153: quorumq.v1.ProtocolStatistics
-	(*UnreachableNode)(nil),               // 154: quorumq.v1.UnreachableNode
-	(*TopicStatistics)(nil),               // 155: quorumq.v1.TopicStatistics
-	(*SubscriptionStatistics)(nil),        // 156: quorumq.v1.SubscriptionStatistics
-	(*StatisticsTotals)(nil),              // 157: quorumq.v1.StatisticsTotals
-	(*GetStatisticsResponse)(nil),         // 158: quorumq.v1.GetStatisticsResponse
-	(*GetStatisticsHistoryRequest)(nil),   // 159: quorumq.v1.GetStatisticsHistoryRequest
-	(*GetStatisticsHistoryResponse)(nil),  // 160: quorumq.v1.GetStatisticsHistoryResponse
-	(*StatisticsSeries)(nil),              // 161: quorumq.v1.StatisticsSeries
-	nil,                                   // 162: quorumq.v1.NodeInfo.ProtocolEndpointsEntry
-	nil,                                   // 163: quorumq.v1.NodeStatistics.CountersEntry
-	nil,                                   // 164: quorumq.v1.NodeStatistics.ErrorsEntry
-	nil,                                   // 165: quorumq.v1.ProtocolStatistics.RequestsEntry
-	nil,                                   // 166: quorumq.v1.ProtocolStatistics.ErrorsEntry
-	(*fieldmaskpb.FieldMask)(nil),         // 167: google.protobuf.FieldMask
-	(*Leader)(nil),                        // 168: quorumq.v1.Leader
-	(*Error)(nil),                         // 169: quorumq.v1.Error
-	(ListOrder)(0),                        // 170: quorumq.v1.ListOrder
-	(*QueueConfig)(nil),                   // 171: quorumq.v1.QueueConfig
-	(*DeliveryControls)(nil),              // 172: quorumq.v1.DeliveryControls
-	(*StartPosition)(nil),                 // 173: quorumq.v1.StartPosition
-	(*MessageAccount)(nil),                // 174: quorumq.v1.MessageAccount
-	(*PartitionGrowth)(nil),               // 175: quorumq.v1.PartitionGrowth
-	(TimeBy)(0),                           // 176: quorumq.v1.TimeBy
-	(*Record)(nil),                        // 177: quorumq.v1.Record
-	(*DeliveryRange)(nil),                 // 178: quorumq.v1.DeliveryRange
-	(*PartitionPosition)(nil),             // 179: quorumq.v1.PartitionPosition
-	(SettlementOutcome)(0),                // 180: quorumq.v1.SettlementOutcome
-	(Feature)(0),                          // 181: quorumq.v1.Feature
-	(Codec)(0),                            // 182: quorumq.v1.Codec
-	(*Limit)(nil),                         // 183: quorumq.v1.Limit
-	(RemovalCause)(0),                     // 184: quorumq.v1.RemovalCause
-	(*ListConnectionsRequest)(nil),        // 185: quorumq.v1.ListConnectionsRequest
-	(*ListConsumersRequest)(nil),          // 186: quorumq.v1.ListConsumersRequest
-	(*DescribeConnectionRequest)(nil),     // 187: quorumq.v1.DescribeConnectionRequest
-	(*CloseConnectionRequest)(nil),        // 188: quorumq.v1.CloseConnectionRequest
-	(*ListEventsRequest)(nil),             // 189: quorumq.v1.ListEventsRequest
-	(*ListConnectionsResponse)(nil),       // 190: quorumq.v1.ListConnectionsResponse
-	(*ListConsumersResponse)(nil),         // 191: quorumq.v1.ListConsumersResponse
-	(*DescribeConnectionResponse)(nil),    // 192: quorumq.v1.DescribeConnectionResponse
-	(*CloseConnectionResponse)(nil),       // 193: quorumq.v1.CloseConnectionResponse
-	(*ListEventsResponse)(nil),            // 194: quorumq.v1.ListEventsResponse
+	(*RecordSearch)(nil),                  // 89: quorumq.v1.RecordSearch
+	(*RecordToCancel)(nil),                // 90: quorumq.v1.RecordToCancel
+	(*CancelRecordsRequest)(nil),          // 91: quorumq.v1.CancelRecordsRequest
+	(*CancelResult)(nil),                  // 92: quorumq.v1.CancelResult
+	(*CancelRecordsResponse)(nil),         // 93: quorumq.v1.CancelRecordsResponse
+	(*RedriveRequest)(nil),                // 94: quorumq.v1.RedriveRequest
+	(*RedriveSelection)(nil),              // 95: quorumq.v1.RedriveSelection
+	(*RedriveResponse)(nil),               // 96: quorumq.v1.RedriveResponse
+	(*GetClusterRequest)(nil),             // 97: quorumq.v1.GetClusterRequest
+	(*Problem)(nil),                       // 98: quorumq.v1.Problem
+	(*NodeInfo)(nil),                      // 99: quorumq.v1.NodeInfo
+	(*PortExposure)(nil),                  // 100: quorumq.v1.PortExposure
+	(*EncryptionInfo)(nil),                // 101: quorumq.v1.EncryptionInfo
+	(*SetAsideDirectory)(nil),             // 102: quorumq.v1.SetAsideDirectory
+	(*DeleteSetAsideRequest)(nil),         // 103: quorumq.v1.DeleteSetAsideRequest
+	(*DeleteSetAsideResponse)(nil),        // 104: quorumq.v1.DeleteSetAsideResponse
+	(*TransferProgress)(nil),              // 105: quorumq.v1.TransferProgress
+	(*TransferInfo)(nil),                  // 106: quorumq.v1.TransferInfo
+	(*NodeTransfers)(nil),                 // 107: quorumq.v1.NodeTransfers
+	(*SetTransferLimitRequest)(nil),       // 108: quorumq.v1.SetTransferLimitRequest
+	(*SetTransferLimitResponse)(nil),      // 109: quorumq.v1.SetTransferLimitResponse
+	(*OwnRemoteStoreRequest)(nil),         // 110: quorumq.v1.OwnRemoteStoreRequest
+	(*OwnRemoteStoreResponse)(nil),        // 111: quorumq.v1.OwnRemoteStoreResponse
+	(*WorkerInfo)(nil),                    // 112: quorumq.v1.WorkerInfo
+	(*FeatureInfo)(nil),                   // 113: quorumq.v1.FeatureInfo
+	(*ClusterCounts)(nil),                 // 114: quorumq.v1.ClusterCounts
+	(*GetClusterResponse)(nil),            // 115: quorumq.v1.GetClusterResponse
+	(*AddNodeRequest)(nil),                // 116: quorumq.v1.AddNodeRequest
+	(*AddNodeResponse)(nil),               // 117: quorumq.v1.AddNodeResponse
+	(*DrainNodeRequest)(nil),              // 118: quorumq.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),             // 119: quorumq.v1.DrainNodeResponse
+	(*RemoveNodeRequest)(nil),             // 120: quorumq.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),            // 121: quorumq.v1.RemoveNodeResponse
+	(*MoveReplicaRequest)(nil),            // 122: quorumq.v1.MoveReplicaRequest
+	(*MoveReplicaResponse)(nil),           // 123: quorumq.v1.MoveReplicaResponse
+	(*TransferLeaderRequest)(nil),         // 124: quorumq.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil),        // 125: quorumq.v1.TransferLeaderResponse
+	(*RecoverPartitionRequest)(nil),       // 126: quorumq.v1.RecoverPartitionRequest
+	(*RecoverPartitionResponse)(nil),      // 127: quorumq.v1.RecoverPartitionResponse
+	(*Operation)(nil),                     // 128: quorumq.v1.Operation
+	(*GetOperationRequest)(nil),           // 129: quorumq.v1.GetOperationRequest
+	(*GetOperationResponse)(nil),          // 130: quorumq.v1.GetOperationResponse
+	(*CancelOperationRequest)(nil),        // 131: quorumq.v1.CancelOperationRequest
+	(*CancelOperationResponse)(nil),       // 132: quorumq.v1.CancelOperationResponse
+	(*ListOperationsRequest)(nil),         // 133: quorumq.v1.ListOperationsRequest
+	(*ListOperationsResponse)(nil),        // 134: quorumq.v1.ListOperationsResponse
+	(*ScannedRange)(nil),                  // 135: quorumq.v1.ScannedRange
+	(*SummarizeDeadLettersRequest)(nil),   // 136: quorumq.v1.SummarizeDeadLettersRequest
+	(*DeadLetterGroup)(nil),               // 137: quorumq.v1.DeadLetterGroup
+	(*SummarizeDeadLettersResponse)(nil),  // 138: quorumq.v1.SummarizeDeadLettersResponse
+	(*ListedDeadLetter)(nil),              // 139: quorumq.v1.ListedDeadLetter
+	(*TraceRecordRequest)(nil),            // 140: quorumq.v1.TraceRecordRequest
+	(*TraceRecordResponse)(nil),           // 141: quorumq.v1.TraceRecordResponse
+	(*RecordTrace)(nil),                   // 142: quorumq.v1.RecordTrace
+	(*TracedProducer)(nil),                // 143: quorumq.v1.TracedProducer
+	(*RecordOrigin)(nil),                  // 144: quorumq.v1.RecordOrigin
+	(*SubscriptionTrace)(nil),             // 145: quorumq.v1.SubscriptionTrace
+	(*TraceWait)(nil),                     // 146: quorumq.v1.TraceWait
+	(*TracedAttempt)(nil),                 // 147: quorumq.v1.TracedAttempt
+	(*TracedHolder)(nil),                  // 148: quorumq.v1.TracedHolder
+	(*TracedDeadLetter)(nil),              // 149: quorumq.v1.TracedDeadLetter
+	(*DeliveryTrace)(nil),                 // 150: quorumq.v1.DeliveryTrace
+	(*GetStatisticsRequest)(nil),          // 151: quorumq.v1.GetStatisticsRequest
+	(*LatencyHistogram)(nil),              // 152: quorumq.v1.LatencyHistogram
+	(*NodeStatistics)(nil),                // 153: quorumq.v1.NodeStatistics
+	(*ProtocolStatistics)(nil),            // 154: quorumq.v1.ProtocolStatistics
+	(*UnreachableNode)(nil),               // 155: quorumq.v1.UnreachableNode
+	(*TopicStatistics)(nil),               // 156: quorumq.v1.TopicStatistics
+	(*SubscriptionStatistics)(nil),        // 157: quorumq.v1.SubscriptionStatistics
+	(*StatisticsTotals)(nil),              // 158: quorumq.v1.StatisticsTotals
+	(*GetStatisticsResponse)(nil),         // 159: quorumq.v1.GetStatisticsResponse
+	(*GetStatisticsHistoryRequest)(nil),   // 160: quorumq.v1.GetStatisticsHistoryRequest
+	(*GetStatisticsHistoryResponse)(nil),  // 161: quorumq.v1.GetStatisticsHistoryResponse
+	(*StatisticsSeries)(nil),              // 162: quorumq.v1.StatisticsSeries
+	nil,                                   // 163: quorumq.v1.NodeInfo.ProtocolEndpointsEntry
+	nil,                                   // 164: quorumq.v1.NodeStatistics.CountersEntry
+	nil,                                   // 165: quorumq.v1.NodeStatistics.ErrorsEntry
+	nil,                                   // 166: quorumq.v1.ProtocolStatistics.RequestsEntry
+	nil,                                   // 167: quorumq.v1.ProtocolStatistics.ErrorsEntry
+	(*fieldmaskpb.FieldMask)(nil),         // 168: google.protobuf.FieldMask
+	(*Leader)(nil),                        // 169: quorumq.v1.Leader
+	(*Error)(nil),                         // 170: quorumq.v1.Error
+	(ListOrder)(0),                        // 171: quorumq.v1.ListOrder
+	(*QueueConfig)(nil),                   // 172: quorumq.v1.QueueConfig
+	(*DeliveryControls)(nil),              // 173: quorumq.v1.DeliveryControls
+	(*StartPosition)(nil),                 // 174: quorumq.v1.StartPosition
+	(*MessageAccount)(nil),                // 175: quorumq.v1.MessageAccount
+	(*PartitionGrowth)(nil),               // 176: quorumq.v1.PartitionGrowth
+	(TimeBy)(0),                           // 177: quorumq.v1.TimeBy
+	(*Record)(nil),                        // 178: quorumq.v1.Record
+	(*DeliveryRange)(nil),                 // 179: quorumq.v1.DeliveryRange
+	(*PartitionPosition)(nil),             // 180: quorumq.v1.PartitionPosition
+	(SettlementOutcome)(0),                // 181: quorumq.v1.SettlementOutcome
+	(Feature)(0),                          // 182: quorumq.v1.Feature
+	(Codec)(0),                            // 183: quorumq.v1.Codec
+	(*Limit)(nil),                         // 184: quorumq.v1.Limit
+	(RemovalCause)(0),                     // 185: quorumq.v1.RemovalCause
+	(*ListConnectionsRequest)(nil),        // 186: quorumq.v1.ListConnectionsRequest
+	(*ListConsumersRequest)(nil),          // 187: quorumq.v1.ListConsumersRequest
+	(*DescribeConnectionRequest)(nil),     // 188: quorumq.v1.DescribeConnectionRequest
+	(*CloseConnectionRequest)(nil),        // 189: quorumq.v1.CloseConnectionRequest
+	(*ListEventsRequest)(nil),             // 190: quorumq.v1.ListEventsRequest
+	(*ListConnectionsResponse)(nil),       // 191: quorumq.v1.ListConnectionsResponse
+	(*ListConsumersResponse)(nil),         // 192: quorumq.v1.ListConsumersResponse
+	(*DescribeConnectionResponse)(nil),    // 193: quorumq.v1.DescribeConnectionResponse
+	(*CloseConnectionResponse)(nil),       // 194: quorumq.v1.CloseConnectionResponse
+	(*ListEventsResponse)(nil),            // 195: quorumq.v1.ListEventsResponse
 }
 var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	0,   // 0: quorumq.v1.TopicConfig.dedup_overflow:type_name -> quorumq.v1.DedupOverflow
@@ -14295,265 +14379,267 @@ var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	15,  // 4: quorumq.v1.CreateTopicRequest.config:type_name -> quorumq.v1.TopicConfig
 	16,  // 5: quorumq.v1.CreateTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
 	15,  // 6: quorumq.v1.AlterTopicRequest.config:type_name -> quorumq.v1.TopicConfig
-	167, // 7: quorumq.v1.AlterTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
+	168, // 7: quorumq.v1.AlterTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
 	16,  // 8: quorumq.v1.AlterTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
 	3,   // 9: quorumq.v1.ReplicaInfo.role:type_name -> quorumq.v1.ReplicaRole
-	168, // 10: quorumq.v1.PartitionDescription.leader:type_name -> quorumq.v1.Leader
+	169, // 10: quorumq.v1.PartitionDescription.leader:type_name -> quorumq.v1.Leader
 	24,  // 11: quorumq.v1.PartitionDescription.replicas:type_name -> quorumq.v1.ReplicaInfo
-	169, // 12: quorumq.v1.PartitionDescription.error:type_name -> quorumq.v1.Error
+	170, // 12: quorumq.v1.PartitionDescription.error:type_name -> quorumq.v1.Error
 	26,  // 13: quorumq.v1.PartitionDescription.open_transactions:type_name -> quorumq.v1.PartitionTransaction
 	16,  // 14: quorumq.v1.DescribeTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
 	25,  // 15: quorumq.v1.DescribeTopicResponse.partitions:type_name -> quorumq.v1.PartitionDescription
 	2,   // 16: quorumq.v1.ListTopicsRequest.placement:type_name -> quorumq.v1.Placement
-	170, // 17: quorumq.v1.ListTopicsRequest.order:type_name -> quorumq.v1.ListOrder
+	171, // 17: quorumq.v1.ListTopicsRequest.order:type_name -> quorumq.v1.ListOrder
 	16,  // 18: quorumq.v1.ListTopicsResponse.topics:type_name -> quorumq.v1.TopicInfo
 	4,   // 19: quorumq.v1.SubscriptionConfig.kind:type_name -> quorumq.v1.SubscriptionKind
-	171, // 20: quorumq.v1.SubscriptionConfig.declared:type_name -> quorumq.v1.QueueConfig
-	171, // 21: quorumq.v1.SubscriptionConfig.policy:type_name -> quorumq.v1.QueueConfig
+	172, // 20: quorumq.v1.SubscriptionConfig.declared:type_name -> quorumq.v1.QueueConfig
+	172, // 21: quorumq.v1.SubscriptionConfig.policy:type_name -> quorumq.v1.QueueConfig
 	30,  // 22: quorumq.v1.SubscriptionInfo.config:type_name -> quorumq.v1.SubscriptionConfig
-	172, // 23: quorumq.v1.SubscriptionInfo.controls:type_name -> quorumq.v1.DeliveryControls
+	173, // 23: quorumq.v1.SubscriptionInfo.controls:type_name -> quorumq.v1.DeliveryControls
 	30,  // 24: quorumq.v1.CreateSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
-	173, // 25: quorumq.v1.CreateSubscriptionRequest.start:type_name -> quorumq.v1.StartPosition
+	174, // 25: quorumq.v1.CreateSubscriptionRequest.start:type_name -> quorumq.v1.StartPosition
 	31,  // 26: quorumq.v1.CreateSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
 	30,  // 27: quorumq.v1.AlterSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
-	167, // 28: quorumq.v1.AlterSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
+	168, // 28: quorumq.v1.AlterSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
 	31,  // 29: quorumq.v1.AlterSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
-	169, // 30: quorumq.v1.SubscriptionPartition.error:type_name -> quorumq.v1.Error
+	170, // 30: quorumq.v1.SubscriptionPartition.error:type_name -> quorumq.v1.Error
 	26,  // 31: quorumq.v1.SubscriptionPartition.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
-	174, // 32: quorumq.v1.SubscriptionPartition.account:type_name -> quorumq.v1.MessageAccount
+	175, // 32: quorumq.v1.SubscriptionPartition.account:type_name -> quorumq.v1.MessageAccount
 	31,  // 33: quorumq.v1.DescribeSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
 	39,  // 34: quorumq.v1.DescribeSubscriptionResponse.partitions:type_name -> quorumq.v1.SubscriptionPartition
-	174, // 35: quorumq.v1.DescribeSubscriptionResponse.account:type_name -> quorumq.v1.MessageAccount
-	170, // 36: quorumq.v1.ListSubscriptionsRequest.order:type_name -> quorumq.v1.ListOrder
+	175, // 35: quorumq.v1.DescribeSubscriptionResponse.account:type_name -> quorumq.v1.MessageAccount
+	171, // 36: quorumq.v1.ListSubscriptionsRequest.order:type_name -> quorumq.v1.ListOrder
 	31,  // 37: quorumq.v1.ListSubscriptionsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionInfo
 	45,  // 38: quorumq.v1.ConsumerGroupMember.assignment:type_name -> quorumq.v1.ConsumerGroupAssignment
 	39,  // 39: quorumq.v1.ConsumerGroupTopic.partitions:type_name -> quorumq.v1.SubscriptionPartition
-	169, // 40: quorumq.v1.ConsumerGroupTopic.error:type_name -> quorumq.v1.Error
+	170, // 40: quorumq.v1.ConsumerGroupTopic.error:type_name -> quorumq.v1.Error
 	43,  // 41: quorumq.v1.ListConsumerGroupsResponse.groups:type_name -> quorumq.v1.ConsumerGroupInfo
 	43,  // 42: quorumq.v1.DescribeConsumerGroupResponse.group:type_name -> quorumq.v1.ConsumerGroupInfo
 	44,  // 43: quorumq.v1.DescribeConsumerGroupResponse.members:type_name -> quorumq.v1.ConsumerGroupMember
 	46,  // 44: quorumq.v1.DescribeConsumerGroupResponse.topics:type_name -> quorumq.v1.ConsumerGroupTopic
 	1,   // 45: quorumq.v1.GetMetadataRequest.source_key_hash:type_name -> quorumq.v1.KeyHash
-	168, // 46: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
+	169, // 46: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
 	55,  // 47: quorumq.v1.TopicMetadata.partitions:type_name -> quorumq.v1.PartitionMetadata
-	169, // 48: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
-	175, // 49: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
+	170, // 48: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
+	176, // 49: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
 	1,   // 50: quorumq.v1.TopicMetadata.key_hash:type_name -> quorumq.v1.KeyHash
 	54,  // 51: quorumq.v1.GetMetadataResponse.nodes:type_name -> quorumq.v1.NodeEndpoint
 	56,  // 52: quorumq.v1.GetMetadataResponse.topics:type_name -> quorumq.v1.TopicMetadata
-	168, // 53: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
-	173, // 54: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
+	169, // 53: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
+	174, // 54: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
 	58,  // 55: quorumq.v1.ListOffsetsRequest.queries:type_name -> quorumq.v1.OffsetQuery
-	176, // 56: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
-	169, // 57: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
+	177, // 56: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
+	170, // 57: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
 	60,  // 58: quorumq.v1.ListOffsetsResponse.results:type_name -> quorumq.v1.OffsetResult
-	177, // 59: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
+	178, // 59: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
 	64,  // 60: quorumq.v1.DeleteRecordsRequest.before:type_name -> quorumq.v1.PartitionOffset
 	64,  // 61: quorumq.v1.DeleteRecordsResponse.earliest:type_name -> quorumq.v1.PartitionOffset
 	68,  // 62: quorumq.v1.ListProducersResponse.producers:type_name -> quorumq.v1.ProducerInfo
-	178, // 63: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
+	179, // 63: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
 	71,  // 64: quorumq.v1.ListLeasesResponse.leases:type_name -> quorumq.v1.LeaseInfo
 	73,  // 65: quorumq.v1.ReleaseLeasesRequest.leases:type_name -> quorumq.v1.LeaseToRelease
 	77,  // 66: quorumq.v1.ListSessionsResponse.sessions:type_name -> quorumq.v1.SessionInfo
-	173, // 67: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
-	173, // 68: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
+	174, // 67: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
+	174, // 68: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
 	81,  // 69: quorumq.v1.SeekRequest.partitions:type_name -> quorumq.v1.SeekPartition
-	179, // 70: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
+	180, // 70: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
 	5,   // 71: quorumq.v1.BrowseRecordsRequest.states:type_name -> quorumq.v1.RecordState
-	173, // 72: quorumq.v1.BrowseRecordsRequest.start:type_name -> quorumq.v1.StartPosition
+	174, // 72: quorumq.v1.BrowseRecordsRequest.start:type_name -> quorumq.v1.StartPosition
 	5,   // 73: quorumq.v1.BrowsedRecord.state:type_name -> quorumq.v1.RecordState
-	177, // 74: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
+	178, // 74: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
 	87,  // 75: quorumq.v1.BrowseRecordsResponse.records:type_name -> quorumq.v1.BrowsedRecord
-	89,  // 76: quorumq.v1.CancelRecordsRequest.records:type_name -> quorumq.v1.RecordToCancel
-	180, // 77: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
-	91,  // 78: quorumq.v1.CancelRecordsResponse.results:type_name -> quorumq.v1.CancelResult
-	94,  // 79: quorumq.v1.RedriveRequest.selection:type_name -> quorumq.v1.RedriveSelection
-	64,  // 80: quorumq.v1.RedriveSelection.records:type_name -> quorumq.v1.PartitionOffset
-	127, // 81: quorumq.v1.RedriveResponse.operation:type_name -> quorumq.v1.Operation
-	7,   // 82: quorumq.v1.Problem.severity:type_name -> quorumq.v1.ProblemSeverity
-	6,   // 83: quorumq.v1.NodeInfo.state:type_name -> quorumq.v1.NodeState
-	162, // 84: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
-	111, // 85: quorumq.v1.NodeInfo.workers:type_name -> quorumq.v1.WorkerInfo
-	101, // 86: quorumq.v1.NodeInfo.set_aside:type_name -> quorumq.v1.SetAsideDirectory
-	100, // 87: quorumq.v1.NodeInfo.encryption:type_name -> quorumq.v1.EncryptionInfo
-	106, // 88: quorumq.v1.NodeInfo.transfers:type_name -> quorumq.v1.NodeTransfers
-	99,  // 89: quorumq.v1.NodeInfo.exposure:type_name -> quorumq.v1.PortExposure
-	101, // 90: quorumq.v1.DeleteSetAsideResponse.deleted:type_name -> quorumq.v1.SetAsideDirectory
-	8,   // 91: quorumq.v1.TransferInfo.kind:type_name -> quorumq.v1.TransferKind
-	104, // 92: quorumq.v1.TransferInfo.progress:type_name -> quorumq.v1.TransferProgress
-	104, // 93: quorumq.v1.NodeTransfers.catch_ups:type_name -> quorumq.v1.TransferProgress
-	104, // 94: quorumq.v1.NodeTransfers.uploads:type_name -> quorumq.v1.TransferProgress
-	105, // 95: quorumq.v1.NodeTransfers.running:type_name -> quorumq.v1.TransferInfo
-	104, // 96: quorumq.v1.NodeTransfers.pending_moves:type_name -> quorumq.v1.TransferProgress
-	104, // 97: quorumq.v1.NodeTransfers.awaiting_space:type_name -> quorumq.v1.TransferProgress
-	6,   // 98: quorumq.v1.WorkerInfo.state:type_name -> quorumq.v1.NodeState
-	181, // 99: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
-	168, // 100: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
-	98,  // 101: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
-	113, // 102: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
-	112, // 103: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
-	182, // 104: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
-	183, // 105: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
-	104, // 106: quorumq.v1.GetClusterResponse.catch_ups:type_name -> quorumq.v1.TransferProgress
-	97,  // 107: quorumq.v1.GetClusterResponse.problems:type_name -> quorumq.v1.Problem
-	127, // 108: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
-	127, // 109: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
-	127, // 110: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
-	127, // 111: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
-	168, // 112: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
-	168, // 113: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
-	9,   // 114: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
-	10,  // 115: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
-	169, // 116: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
-	127, // 117: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
-	127, // 118: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
-	127, // 119: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
-	169, // 120: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
-	64,  // 121: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
-	136, // 122: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
-	134, // 123: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	138, // 124: quorumq.v1.SummarizeDeadLettersResponse.letters:type_name -> quorumq.v1.ListedDeadLetter
-	141, // 125: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
-	141, // 126: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
-	134, // 127: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	11,  // 128: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
-	177, // 129: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
-	142, // 130: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
-	143, // 131: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
-	144, // 132: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
-	145, // 133: quorumq.v1.RecordTrace.waits:type_name -> quorumq.v1.TraceWait
-	12,  // 134: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
-	4,   // 135: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
-	149, // 136: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
-	14,  // 137: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
-	64,  // 138: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
-	13,  // 139: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
-	145, // 140: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
-	184, // 141: quorumq.v1.DeliveryTrace.removal_cause:type_name -> quorumq.v1.RemovalCause
-	147, // 142: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
-	146, // 143: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
-	148, // 144: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
-	163, // 145: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
-	164, // 146: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
-	151, // 147: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
-	151, // 148: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
-	151, // 149: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
-	153, // 150: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
-	165, // 151: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
-	166, // 152: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
-	26,  // 153: quorumq.v1.TopicStatistics.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
-	4,   // 154: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
-	172, // 155: quorumq.v1.SubscriptionStatistics.controls:type_name -> quorumq.v1.DeliveryControls
-	152, // 156: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
-	154, // 157: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
-	155, // 158: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
-	156, // 159: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
-	157, // 160: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
-	97,  // 161: quorumq.v1.GetStatisticsResponse.problems:type_name -> quorumq.v1.Problem
-	161, // 162: quorumq.v1.GetStatisticsHistoryResponse.series:type_name -> quorumq.v1.StatisticsSeries
-	17,  // 163: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
-	19,  // 164: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
-	21,  // 165: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
-	23,  // 166: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
-	28,  // 167: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
-	32,  // 168: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
-	34,  // 169: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
-	36,  // 170: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
-	38,  // 171: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
-	41,  // 172: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
-	47,  // 173: quorumq.v1.AdminService.ListConsumerGroups:input_type -> quorumq.v1.ListConsumerGroupsRequest
-	51,  // 174: quorumq.v1.AdminService.DescribeConsumerGroup:input_type -> quorumq.v1.DescribeConsumerGroupRequest
-	49,  // 175: quorumq.v1.AdminService.DeleteConsumerGroup:input_type -> quorumq.v1.DeleteConsumerGroupRequest
-	53,  // 176: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
-	59,  // 177: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
-	62,  // 178: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
-	65,  // 179: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
-	67,  // 180: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
-	70,  // 181: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
-	74,  // 182: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
-	76,  // 183: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
-	79,  // 184: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
-	82,  // 185: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
-	84,  // 186: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
-	86,  // 187: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
-	90,  // 188: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
-	93,  // 189: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
-	135, // 190: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
-	139, // 191: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
-	150, // 192: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
-	159, // 193: quorumq.v1.AdminService.GetStatisticsHistory:input_type -> quorumq.v1.GetStatisticsHistoryRequest
-	185, // 194: quorumq.v1.AdminService.ListConnections:input_type -> quorumq.v1.ListConnectionsRequest
-	186, // 195: quorumq.v1.AdminService.ListConsumers:input_type -> quorumq.v1.ListConsumersRequest
-	187, // 196: quorumq.v1.AdminService.DescribeConnection:input_type -> quorumq.v1.DescribeConnectionRequest
-	188, // 197: quorumq.v1.AdminService.CloseConnection:input_type -> quorumq.v1.CloseConnectionRequest
-	96,  // 198: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
-	115, // 199: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
-	117, // 200: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
-	119, // 201: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
-	121, // 202: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
-	123, // 203: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
-	125, // 204: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
-	102, // 205: quorumq.v1.AdminService.DeleteSetAside:input_type -> quorumq.v1.DeleteSetAsideRequest
-	107, // 206: quorumq.v1.AdminService.SetTransferLimit:input_type -> quorumq.v1.SetTransferLimitRequest
-	109, // 207: quorumq.v1.AdminService.OwnRemoteStore:input_type -> quorumq.v1.OwnRemoteStoreRequest
-	128, // 208: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
-	130, // 209: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
-	132, // 210: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
-	189, // 211: quorumq.v1.AdminService.ListEvents:input_type -> quorumq.v1.ListEventsRequest
-	18,  // 212: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
-	20,  // 213: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
-	22,  // 214: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
-	27,  // 215: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
-	29,  // 216: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
-	33,  // 217: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
-	35,  // 218: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
-	37,  // 219: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
-	40,  // 220: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
-	42,  // 221: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
-	48,  // 222: quorumq.v1.AdminService.ListConsumerGroups:output_type -> quorumq.v1.ListConsumerGroupsResponse
-	52,  // 223: quorumq.v1.AdminService.DescribeConsumerGroup:output_type -> quorumq.v1.DescribeConsumerGroupResponse
-	50,  // 224: quorumq.v1.AdminService.DeleteConsumerGroup:output_type -> quorumq.v1.DeleteConsumerGroupResponse
-	57,  // 225: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
-	61,  // 226: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
-	63,  // 227: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
-	66,  // 228: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
-	69,  // 229: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
-	72,  // 230: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
-	75,  // 231: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
-	78,  // 232: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
-	80,  // 233: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
-	83,  // 234: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
-	85,  // 235: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
-	88,  // 236: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
-	92,  // 237: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
-	95,  // 238: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
-	137, // 239: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
-	140, // 240: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
-	158, // 241: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
-	160, // 242: quorumq.v1.AdminService.GetStatisticsHistory:output_type -> quorumq.v1.GetStatisticsHistoryResponse
-	190, // 243: quorumq.v1.AdminService.ListConnections:output_type -> quorumq.v1.ListConnectionsResponse
-	191, // 244: quorumq.v1.AdminService.ListConsumers:output_type -> quorumq.v1.ListConsumersResponse
-	192, // 245: quorumq.v1.AdminService.DescribeConnection:output_type -> quorumq.v1.DescribeConnectionResponse
-	193, // 246: quorumq.v1.AdminService.CloseConnection:output_type -> quorumq.v1.CloseConnectionResponse
-	114, // 247: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
-	116, // 248: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
-	118, // 249: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
-	120, // 250: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
-	122, // 251: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
-	124, // 252: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
-	126, // 253: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
-	103, // 254: quorumq.v1.AdminService.DeleteSetAside:output_type -> quorumq.v1.DeleteSetAsideResponse
-	108, // 255: quorumq.v1.AdminService.SetTransferLimit:output_type -> quorumq.v1.SetTransferLimitResponse
-	110, // 256: quorumq.v1.AdminService.OwnRemoteStore:output_type -> quorumq.v1.OwnRemoteStoreResponse
-	129, // 257: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
-	131, // 258: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
-	133, // 259: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
-	194, // 260: quorumq.v1.AdminService.ListEvents:output_type -> quorumq.v1.ListEventsResponse
-	212, // [212:261] is the sub-list for method output_type
-	163, // [163:212] is the sub-list for method input_type
-	163, // [163:163] is the sub-list for extension type_name
-	163, // [163:163] is the sub-list for extension extendee
-	0,   // [0:163] is the sub-list for field type_name
+	89,  // 76: quorumq.v1.BrowseRecordsResponse.search:type_name -> quorumq.v1.RecordSearch
+	87,  // 77: quorumq.v1.RecordSearch.matches:type_name -> quorumq.v1.BrowsedRecord
+	90,  // 78: quorumq.v1.CancelRecordsRequest.records:type_name -> quorumq.v1.RecordToCancel
+	181, // 79: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
+	92,  // 80: quorumq.v1.CancelRecordsResponse.results:type_name -> quorumq.v1.CancelResult
+	95,  // 81: quorumq.v1.RedriveRequest.selection:type_name -> quorumq.v1.RedriveSelection
+	64,  // 82: quorumq.v1.RedriveSelection.records:type_name -> quorumq.v1.PartitionOffset
+	128, // 83: quorumq.v1.RedriveResponse.operation:type_name -> quorumq.v1.Operation
+	7,   // 84: quorumq.v1.Problem.severity:type_name -> quorumq.v1.ProblemSeverity
+	6,   // 85: quorumq.v1.NodeInfo.state:type_name -> quorumq.v1.NodeState
+	163, // 86: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
+	112, // 87: quorumq.v1.NodeInfo.workers:type_name -> quorumq.v1.WorkerInfo
+	102, // 88: quorumq.v1.NodeInfo.set_aside:type_name -> quorumq.v1.SetAsideDirectory
+	101, // 89: quorumq.v1.NodeInfo.encryption:type_name -> quorumq.v1.EncryptionInfo
+	107, // 90: quorumq.v1.NodeInfo.transfers:type_name -> quorumq.v1.NodeTransfers
+	100, // 91: quorumq.v1.NodeInfo.exposure:type_name -> quorumq.v1.PortExposure
+	102, // 92: quorumq.v1.DeleteSetAsideResponse.deleted:type_name -> quorumq.v1.SetAsideDirectory
+	8,   // 93: quorumq.v1.TransferInfo.kind:type_name -> quorumq.v1.TransferKind
+	105, // 94: quorumq.v1.TransferInfo.progress:type_name -> quorumq.v1.TransferProgress
+	105, // 95: quorumq.v1.NodeTransfers.catch_ups:type_name -> quorumq.v1.TransferProgress
+	105, // 96: quorumq.v1.NodeTransfers.uploads:type_name -> quorumq.v1.TransferProgress
+	106, // 97: quorumq.v1.NodeTransfers.running:type_name -> quorumq.v1.TransferInfo
+	105, // 98: quorumq.v1.NodeTransfers.pending_moves:type_name -> quorumq.v1.TransferProgress
+	105, // 99: quorumq.v1.NodeTransfers.awaiting_space:type_name -> quorumq.v1.TransferProgress
+	6,   // 100: quorumq.v1.WorkerInfo.state:type_name -> quorumq.v1.NodeState
+	182, // 101: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
+	169, // 102: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
+	99,  // 103: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
+	114, // 104: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
+	113, // 105: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
+	183, // 106: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
+	184, // 107: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
+	105, // 108: quorumq.v1.GetClusterResponse.catch_ups:type_name -> quorumq.v1.TransferProgress
+	98,  // 109: quorumq.v1.GetClusterResponse.problems:type_name -> quorumq.v1.Problem
+	128, // 110: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
+	128, // 111: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
+	128, // 112: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
+	128, // 113: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
+	169, // 114: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
+	169, // 115: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
+	9,   // 116: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
+	10,  // 117: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
+	170, // 118: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
+	128, // 119: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
+	128, // 120: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
+	128, // 121: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
+	170, // 122: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
+	64,  // 123: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
+	137, // 124: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
+	135, // 125: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	139, // 126: quorumq.v1.SummarizeDeadLettersResponse.letters:type_name -> quorumq.v1.ListedDeadLetter
+	142, // 127: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
+	142, // 128: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
+	135, // 129: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	11,  // 130: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
+	178, // 131: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
+	143, // 132: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
+	144, // 133: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
+	145, // 134: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
+	146, // 135: quorumq.v1.RecordTrace.waits:type_name -> quorumq.v1.TraceWait
+	12,  // 136: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
+	4,   // 137: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
+	150, // 138: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
+	14,  // 139: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
+	64,  // 140: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
+	13,  // 141: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
+	146, // 142: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
+	185, // 143: quorumq.v1.DeliveryTrace.removal_cause:type_name -> quorumq.v1.RemovalCause
+	148, // 144: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
+	147, // 145: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
+	149, // 146: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
+	164, // 147: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
+	165, // 148: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
+	152, // 149: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
+	152, // 150: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
+	152, // 151: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
+	154, // 152: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
+	166, // 153: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
+	167, // 154: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
+	26,  // 155: quorumq.v1.TopicStatistics.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
+	4,   // 156: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
+	173, // 157: quorumq.v1.SubscriptionStatistics.controls:type_name -> quorumq.v1.DeliveryControls
+	153, // 158: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
+	155, // 159: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
+	156, // 160: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
+	157, // 161: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
+	158, // 162: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
+	98,  // 163: quorumq.v1.GetStatisticsResponse.problems:type_name -> quorumq.v1.Problem
+	162, // 164: quorumq.v1.GetStatisticsHistoryResponse.series:type_name -> quorumq.v1.StatisticsSeries
+	17,  // 165: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
+	19,  // 166: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
+	21,  // 167: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
+	23,  // 168: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
+	28,  // 169: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
+	32,  // 170: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
+	34,  // 171: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
+	36,  // 172: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
+	38,  // 173: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
+	41,  // 174: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
+	47,  // 175: quorumq.v1.AdminService.ListConsumerGroups:input_type -> quorumq.v1.ListConsumerGroupsRequest
+	51,  // 176: quorumq.v1.AdminService.DescribeConsumerGroup:input_type -> quorumq.v1.DescribeConsumerGroupRequest
+	49,  // 177: quorumq.v1.AdminService.DeleteConsumerGroup:input_type -> quorumq.v1.DeleteConsumerGroupRequest
+	53,  // 178: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
+	59,  // 179: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
+	62,  // 180: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
+	65,  // 181: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
+	67,  // 182: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
+	70,  // 183: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
+	74,  // 184: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
+	76,  // 185: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
+	79,  // 186: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
+	82,  // 187: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
+	84,  // 188: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
+	86,  // 189: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
+	91,  // 190: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
+	94,  // 191: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
+	136, // 192: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
+	140, // 193: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
+	151, // 194: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
+	160, // 195: quorumq.v1.AdminService.GetStatisticsHistory:input_type -> quorumq.v1.GetStatisticsHistoryRequest
+	186, // 196: quorumq.v1.AdminService.ListConnections:input_type -> quorumq.v1.ListConnectionsRequest
+	187, // 197: quorumq.v1.AdminService.ListConsumers:input_type -> quorumq.v1.ListConsumersRequest
+	188, // 198: quorumq.v1.AdminService.DescribeConnection:input_type -> quorumq.v1.DescribeConnectionRequest
+	189, // 199: quorumq.v1.AdminService.CloseConnection:input_type -> quorumq.v1.CloseConnectionRequest
+	97,  // 200: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
+	116, // 201: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
+	118, // 202: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
+	120, // 203: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
+	122, // 204: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
+	124, // 205: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
+	126, // 206: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
+	103, // 207: quorumq.v1.AdminService.DeleteSetAside:input_type -> quorumq.v1.DeleteSetAsideRequest
+	108, // 208: quorumq.v1.AdminService.SetTransferLimit:input_type -> quorumq.v1.SetTransferLimitRequest
+	110, // 209: quorumq.v1.AdminService.OwnRemoteStore:input_type -> quorumq.v1.OwnRemoteStoreRequest
+	129, // 210: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
+	131, // 211: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
+	133, // 212: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
+	190, // 213: quorumq.v1.AdminService.ListEvents:input_type -> quorumq.v1.ListEventsRequest
+	18,  // 214: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
+	20,  // 215: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
+	22,  // 216: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
+	27,  // 217: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
+	29,  // 218: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
+	33,  // 219: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
+	35,  // 220: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
+	37,  // 221: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
+	40,  // 222: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
+	42,  // 223: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
+	48,  // 224: quorumq.v1.AdminService.ListConsumerGroups:output_type -> quorumq.v1.ListConsumerGroupsResponse
+	52,  // 225: quorumq.v1.AdminService.DescribeConsumerGroup:output_type -> quorumq.v1.DescribeConsumerGroupResponse
+	50,  // 226: quorumq.v1.AdminService.DeleteConsumerGroup:output_type -> quorumq.v1.DeleteConsumerGroupResponse
+	57,  // 227: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
+	61,  // 228: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
+	63,  // 229: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
+	66,  // 230: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
+	69,  // 231: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
+	72,  // 232: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
+	75,  // 233: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
+	78,  // 234: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
+	80,  // 235: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
+	83,  // 236: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
+	85,  // 237: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
+	88,  // 238: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
+	93,  // 239: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
+	96,  // 240: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
+	138, // 241: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
+	141, // 242: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
+	159, // 243: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
+	161, // 244: quorumq.v1.AdminService.GetStatisticsHistory:output_type -> quorumq.v1.GetStatisticsHistoryResponse
+	191, // 245: quorumq.v1.AdminService.ListConnections:output_type -> quorumq.v1.ListConnectionsResponse
+	192, // 246: quorumq.v1.AdminService.ListConsumers:output_type -> quorumq.v1.ListConsumersResponse
+	193, // 247: quorumq.v1.AdminService.DescribeConnection:output_type -> quorumq.v1.DescribeConnectionResponse
+	194, // 248: quorumq.v1.AdminService.CloseConnection:output_type -> quorumq.v1.CloseConnectionResponse
+	115, // 249: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
+	117, // 250: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
+	119, // 251: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
+	121, // 252: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
+	123, // 253: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
+	125, // 254: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
+	127, // 255: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
+	104, // 256: quorumq.v1.AdminService.DeleteSetAside:output_type -> quorumq.v1.DeleteSetAsideResponse
+	109, // 257: quorumq.v1.AdminService.SetTransferLimit:output_type -> quorumq.v1.SetTransferLimitResponse
+	111, // 258: quorumq.v1.AdminService.OwnRemoteStore:output_type -> quorumq.v1.OwnRemoteStoreResponse
+	130, // 259: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
+	132, // 260: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
+	134, // 261: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
+	195, // 262: quorumq.v1.AdminService.ListEvents:output_type -> quorumq.v1.ListEventsResponse
+	214, // [214:263] is the sub-list for method output_type
+	165, // [165:214] is the sub-list for method input_type
+	165, // [165:165] is the sub-list for extension type_name
+	165, // [165:165] is the sub-list for extension extendee
+	0,   // [0:165] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_admin_proto_init() }
@@ -14606,41 +14692,42 @@ func file_quorumq_v1_admin_proto_init() {
 	file_quorumq_v1_admin_proto_msgTypes[69].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[71].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[72].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[75].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[73].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[76].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[78].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[77].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[79].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[83].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[89].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[91].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[80].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[84].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[90].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[92].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[98].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[93].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[99].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[108].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[112].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[100].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[109].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[113].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[119].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[124].OneofWrappers = []any{
+	file_quorumq_v1_admin_proto_msgTypes[114].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[120].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[125].OneofWrappers = []any{
 		(*TraceRecordRequest_Offset)(nil),
 		(*TraceRecordRequest_Key)(nil),
 		(*TraceRecordRequest_DedupId)(nil),
 	}
-	file_quorumq_v1_admin_proto_msgTypes[126].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[128].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[130].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[132].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[127].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[129].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[131].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[133].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[134].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[137].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[140].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[135].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[138].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[141].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[142].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorumq_v1_admin_proto_rawDesc), len(file_quorumq_v1_admin_proto_rawDesc)),
 			NumEnums:      15,
-			NumMessages:   152,
+			NumMessages:   153,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

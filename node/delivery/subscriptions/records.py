@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from node.base.filters.cel import FilterError, RecordFilter, search_filter
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.fan_out import ask_each
+from node.base.work.pace import in_turns
 from node.delivery.queue.coverage import PacedFilter
 from node.delivery.queue.leader.leader_link import FindQueue
 from node.delivery.queue.leader.registry import view_queue
@@ -50,6 +52,10 @@ class AdminRecords:
             check_start("start", request.start)
         if request.selector:
             check_selector("selector", request.selector)
+        try:
+            wanted = search_filter(request.filter) if request.filter else None
+        except FilterError as error:
+            raise bad_request("filter", str(error)) from None
         topic, subscription = await queue_subscription(self._access, request, deadline)
         named = [request.partition] if request.HasField("partition") else []
 
@@ -67,7 +73,9 @@ class AdminRecords:
             (result,) = await self._offsets.resolve(topic, [query], deadline)
             return result
 
-        return await BrowsedPage(request, chosen_partitions(topic, named), ask, find_offset).build()
+        page = await BrowsedPage(request, chosen_partitions(topic, named), ask, find_offset).build()
+        # This node applies the filter, because a leader of an older release would ignore it.
+        return page if wanted is None else await _searched(page, wanted)
 
     async def cancel_records(
         self, request: pb.CancelRecordsRequest, call: Call
@@ -173,6 +181,20 @@ class AdminRecords:
         assert isinstance(reply, QueueSought), f"{reply}"
         leader.changed()
         return reply.passed_records
+
+
+async def _searched(
+    page: pb.BrowseRecordsResponse, wanted: RecordFilter
+) -> pb.BrowseRecordsResponse:
+    """Reduces a page to its matches. They have a field of their own, so that a caller cannot take
+    the page of a node that does not know filters for matches."""
+    search = pb.RecordSearch(scanned_records=len(page.records))
+    for browsed in page.records:
+        if not browsed.HasField("record"):  # It is too large for a listing.
+            search.unsearched_records += 1
+        elif await in_turns(wanted.steps(browsed.record)):
+            search.matches.append(browsed)
+    return pb.BrowseRecordsResponse(search=search, next_page_token=page.next_page_token)
 
 
 def _in_request_order(

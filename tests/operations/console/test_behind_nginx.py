@@ -198,7 +198,7 @@ async def test_a_filter_reads_bodies_and_names_what_it_has_skipped(console, clie
     await console.open("topics/carts/records?start=oldest")
     await console.main.get_by_label("Filter").fill("body.id == 7")
     await console.press("Search", console.main)
-    await console.shows("Some JSON bodies are too large to search here.")
+    await console.shows("Some records are too large to search here.")
     await expect(console.row("Records", "id")).to_have_text([re.compile("wanted")])
 
 

@@ -1,4 +1,6 @@
-"""The console corrects a waiting record and a dead letter, and moves a backlog."""
+"""The console finds and corrects a waiting record and a dead letter, and moves a backlog."""
+
+import re
 
 import pytest
 from playwright.async_api import expect
@@ -38,3 +40,45 @@ async def test_records_are_edited_and_moved(console, client):
 
     await until_none(left_behind)
     assert await backlog(client, "slow") == [b"plain", "<b>é</b>".encode(), b"mended"]
+
+
+async def test_a_filter_finds_records_to_edit_move_and_cancel(console, client):
+    for name in "carts", "held":
+        await client.routing.declare_queue(name)
+    async with client.producer("carts") as producer:
+        for note in b"wrong", b"slow", b"void":
+            producer.send(b'{"id": 7, "note": "%b"}' % note)
+        producer.send(b'{"id": 7, "note": "%b"}' % (b"large" * 14_000))
+        for _ in range(21_000):  # A round ends with the page that reaches 20,000 records.
+            producer.send(b'{"id": 8}')
+            await producer.ready()
+        producer.send(b'{"id": 7, "note": "late"}')
+
+    def row(text):
+        return console.row("Unsettled records", text)
+
+    async def lists(*notes):
+        await expect(row('"id"')).to_have_text([re.compile(note) for note in notes])
+
+    await console.open("subscriptions/default%2Fcarts/queue/records")
+    await console.main.get_by_label("Filter").fill("body.id == 7")
+    await console.press("Show", console.main)
+    await lists("wrong", "slow", "void")
+    await console.shows("Some records are too large to search here.")
+    await console.press("Read more")
+    await console.shows("Read 21,005 records. There are no more.")
+    await lists("wrong", "slow", "void", "late")
+    await console.press("Move records")
+    await expect(console.dialog.get_by_label("Filter")).to_have_value("body.id == 7")
+    await console.press("Cancel", console.dialog)
+
+    await console.press("Edit", row("wrong"))
+    await console.submit("Replace", {"Body": '{"id": 9}'})
+    await lists("slow", "void")
+    await console.press("Move", row("slow"))
+    await console.submit("Move", {"Destination queue or topic": "held"})
+    await lists("void")
+    await console.press("Cancel", row("void"))
+    await console.submit("Cancel record")
+    await lists()
+    assert await backlog(client, "held") == [b'{"id": 7, "note": "slow"}']

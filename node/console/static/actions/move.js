@@ -18,8 +18,9 @@ function moveOf({ topic: dead_letter_topic, subscription }, record) {
 }
 
 /** @param {Queue} queue
- * @param {Position} [record] Without it, the form asks which records to move. */
-export function moveRecords(queue, record) {
+ * @param {Position} [record] Without it, the form asks which records to move.
+ * @param {string} [filter] The form then begins with this filter. */
+export function moveRecords(queue, record, filter) {
   /** @type {import("../components/form.js").Field[]} */
   const limits = [
     { name: "filter", label: "Filter", placeholder: "All records" },
@@ -29,6 +30,7 @@ export function moveRecords(queue, record) {
     title: record ? `Move record ${positionText(record)}` : "Move records",
     explanation: `Moved records leave only ${subscriptionName(queue.topic, queue.subscription)}, and join the end of the destination. Those that a consumer holds stay.`,
     submit: "Move",
+    initial: { filter },
     fields: [
       { name: "topic", label: "Destination queue or topic", required: true },
       { name: "subscription", label: "Its subscription", placeholder: "queue" },

@@ -6,10 +6,10 @@ import { notice } from "./states.js";
 
 const POSITIONS_SHOWN = 8;
 const UNSEARCHED =
-  "Some JSON bodies are too large to search here. The command line's --filter searches them too.";
+  "Some records are too large to search here. The command line's --filter searches them too.";
 
 /** Says how much a scan has read and what it skipped, and offers to continue it.
- * @param {ReturnType<typeof import("../lib/scan.js").useScan>} query
+ * @param {{data?: import("../lib/scan.js").Progress, busy: boolean, more: () => void}} query
  * @param {import("../lib/ui.js").Content} ending Describes a scan that is complete. */
 export function scanFooter({ data: scan, busy, more }, ending) {
   if (!scan) return undefined;

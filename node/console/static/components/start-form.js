@@ -18,8 +18,8 @@ export function readStart({ start, at = "" }) {
   return start === "time" ? { start_time_ms: at } : { start: start === "offset" ? at : "earliest" };
 }
 
-/** Sets the URL parameters `partition`, `start`, `at` and, if it has that label, `search` and
- * `filter`. Of the others, it retains those in `keep`.
+/** Sets the URL parameters `partition`, `start`, `at`, `filter` and, if it has that label,
+ * `search`. Of the others, it retains those in `keep`.
  * @param {Props} props */
 export function StartForm({ partitions, newest, search, keep = [], children }) {
   const { params } = useRoute();
@@ -37,7 +37,7 @@ export function StartForm({ partitions, newest, search, keep = [], children }) {
   });
   return html`<${QueryForm} convert=${convert}>
     ${search && html`<input type="search" class="grow" name="search" aria-label=${search} placeholder="Search keys, values and headers" defaultValue=${params.search ?? ""} />`}
-    ${search && html`<input type="text" class="grow" name="filter" aria-label="Filter" placeholder=${FILTER_HINT} spellcheck=${false} autocomplete="off" defaultValue=${params.filter ?? ""} />`}
+    <input type="text" class="grow" name="filter" aria-label="Filter" placeholder=${FILTER_HINT} spellcheck=${false} autocomplete="off" defaultValue=${params.filter ?? ""} />
     <input type="number" class="narrow" name="partition" aria-label="Partition" placeholder="All partitions" min="0" max=${partitions - 1}
       required=${start === "offset" && partitions > 1} defaultValue=${params.partition ?? ""} />
     <select name="start" aria-label="Start" value=${start} onInput=${(/** @type {any} */ event) => setStart(event.currentTarget.value)}>

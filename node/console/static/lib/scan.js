@@ -7,11 +7,11 @@ import { useState } from "./ui.js";
 
 /** @import { ShownRecord } from "./records.js" */
 
-const PAGE_RECORDS = 1000;
+export const PAGE_RECORDS = 1000;
 const PAGE_BYTES = 1 << 20;
 const ROUND_BYTES = 32 << 20;
-const ROUND_MATCHES = 200;
-const ROUND_RECORDS = 20_000;
+export const ROUND_MATCHES = 200;
+export const ROUND_RECORDS = 20_000;
 // A step backwards begins at its oldest record, so it must be small until the sizes are known.
 const FIRST_STEP_RECORDS = 25;
 const STEP_GROWTH = 8;
@@ -120,14 +120,22 @@ class Scan {
   }
 }
 
-/** Runs the first round of a scan. `more` runs another.
+/** Scans a topic in rounds.
  * @param {unknown[]} inputs What `options.test` depends on.
  * @param {ScanOptions} options */
 export function useScan(inputs, options, everyMs = 0) {
-  const query = useQuery([inputs, options], (signal) => new Scan(options).begin(signal), everyMs);
-  const [later, setLater] = useState(
-    /** @type {{scan?: Scan, busy?: boolean, error?: Error}} */ ({}),
-  );
+  return useRounds([inputs, options], (signal) => new Scan(options).begin(signal), everyMs);
+}
+
+/** @typedef {Pick<Scan, "omissions" | "scanned" | "done" | "stoppedAt">} Progress */
+
+/** Runs the first round of a scan. `more` runs another.
+ * @template {{round: () => Promise<unknown>}} S
+ * @param {unknown[] | null} inputs As in `useQuery`.
+ * @param {(signal: AbortSignal) => Promise<S>} begin */
+export function useRounds(inputs, begin, everyMs = 0) {
+  const query = useQuery(inputs, begin, everyMs);
+  const [later, setLater] = useState(/** @type {{scan?: S, busy?: boolean, error?: Error}} */ ({}));
   const scan = query.data;
   const { busy = false, error = query.error } = later.scan === scan ? later : {};
   function more() {

@@ -6,6 +6,7 @@ import { openForm } from "../components/form.js";
 import { badge, button, card, knownTab, segmented, when } from "../components/page.js";
 import { previewCell } from "../components/record.js";
 import { RecordDrawer, recordLink } from "../components/record-drawer.js";
+import { scanFooter } from "../components/scan-footer.js";
 import { StartForm } from "../components/start-form.js";
 import { denied, empty, loaded } from "../components/states.js";
 import { numeric, table } from "../components/table.js";
@@ -13,8 +14,10 @@ import { useTokenPage } from "../components/token-pages.js";
 import { admin } from "../lib/api.js";
 import { enumLabel, NONE, subscriptionName } from "../lib/format.js";
 import { refresh, useQuery } from "../lib/query.js";
-import { fromProto, positionText, withBody } from "../lib/records.js";
+import { QueueScan, rowsOf } from "../lib/queue-scan.js";
+import { positionText } from "../lib/records.js";
 import { setParams, topicHref, traceHref, useRoute } from "../lib/router.js";
+import { useRounds } from "../lib/scan.js";
 import { can } from "../lib/session.js";
 import { html } from "../lib/ui.js";
 
@@ -53,13 +56,7 @@ async function browse(body, failingOnly, signal) {
     page_token = page.next_page_token;
     if (!page_token || records.length >= (failingOnly ? 50 : 1)) break;
   }
-  const rows = await Promise.all(
-    records.map(async (it) => ({
-      ...it,
-      shown: it.record && (await withBody(fromProto(it.record, it), it.record.protocol_data)),
-    })),
-  );
-  return { rows, next_page_token: page_token };
+  return { rows: await rowsOf(records), next_page_token: page_token };
 }
 
 /** @param {{subscription: Api.SubscriptionInfo}} props */
@@ -75,9 +72,17 @@ export function SubscriptionRecords({ subscription: { topic, name, subscription_
   const metadata = useQuery([topic], (signal) => admin("GetMetadata", { topics: [topic] }, signal));
   const { paging, controls } = useTokenPage();
   const allowed = can("CONSUME", topic, name);
-  const query = useQuery(allowed ? [target, state, from, paging] : null, (signal) =>
-    browse({ ...target, ...from, ...paging, states: STATES[state] }, state === "failing", signal),
+  const filter = params.filter?.trim();
+  const request = { ...target, ...from, states: STATES[state] };
+  const listing = useQuery(allowed && !filter ? [request, state, paging] : null, (signal) =>
+    browse({ ...request, ...paging }, state === "failing", signal),
   );
+  const search = useRounds(allowed && filter ? [request, state, filter] : null, (signal) =>
+    new QueueScan({ ...request, filter }, state === "failing").round(signal),
+  );
+  /** @type {import("../lib/query.js").Query<{rows: Row[]}>} */
+  const query = filter ? search : listing;
+  const hasMore = filter ? !search.data?.done : listing.data?.next_page_token;
   if (!allowed) return card("", denied("Reading records needs the right to consume them."));
   /** @param {Api.BrowsedRecord} record */
   const cancel = ({ partition, offset }) =>
@@ -128,7 +133,7 @@ export function SubscriptionRecords({ subscription: { topic, name, subscription_
       html`<${StartForm} partitions=${metadata.data?.topics[0].partition_count ?? 1} keep=${["state"]}>
         ${segmented("State", FILTERS, state, (next) => setParams({ state: next, after: "", page: "" }))}
         ${can("CONSUME", topic) && html`<a class="button small" href=${topicHref(topic, "records")}>Find in the topic</a>`}
-        ${button("Move records", () => moveRecords(target), { kind: "small", allowed: mayChange })}
+        ${button("Move records", () => moveRecords(target, undefined, filter), { kind: "small", allowed: mayChange })}
         ${button("Refresh", refresh, { kind: "small end" })}
       <//>`,
       loaded(query, (page) => [
@@ -138,7 +143,7 @@ export function SubscriptionRecords({ subscription: { topic, name, subscription_
           id: positionText,
           empty: empty(
             "good",
-            page.next_page_token ? "No such records on this page" : "No such records",
+            hasMore ? "No such records on this page" : "No such records",
             "Settled records remain in the topic until its retention removes them.",
           ),
           columns: [
@@ -178,7 +183,7 @@ export function SubscriptionRecords({ subscription: { topic, name, subscription_
             },
           ],
         }),
-        controls(page),
+        filter ? scanFooter(search, "There are no more.") : listing.data && controls(listing.data),
       ]),
     ]),
     html`<${RecordDrawer} topic=${topic} known=${query.data?.rows.flatMap((it) => it.shown ?? []) ?? []} />`,
