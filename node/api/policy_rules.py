@@ -13,6 +13,8 @@ from node.store.metadata.policies.matching import Matched, PolicySet, Subject
 from node.store.metadata.policies.matching import ResourceKind as ResourceKind
 from node.store.metadata.policies.matching import lifts_protection as lifts_protection
 from node.store.metadata.policies.matching import matched_kinds as matched_kinds
+from node.store.metadata.policies.patterns import TooManySteps as TooManySteps
+from node.store.metadata.policies.patterns import UnstoredPattern as UnstoredPattern
 from node.store.metadata.policies.patterns import compile_pattern as compile_pattern
 from node.store.metadata.policies.precedence import QUEUE_FIELDS, combine, values_of, with_source
 from node.store.metadata.policies.precedence import STORAGE_FIELDS as STORAGE_FIELDS

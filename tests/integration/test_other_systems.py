@@ -1,7 +1,6 @@
 """Runs the tools for development without the calls that macOS lacks, and as if on Windows."""
 
 import asyncio
-import json
 import os
 import re
 import subprocess
@@ -11,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from node.local_node import free_ports, is_free
-from node.protocols.http.rabbitmq import pattern_worker
 from quorumq import connect
 from quorumq.testing.fixtures import Cluster
 from tests.integration.test_cli_dev import dev
@@ -24,8 +22,8 @@ def like_macos(monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).with_name("like_macos")), os.pathsep)
 
 
-def python(*arguments, stdin=""):
-    return subprocess.run([sys.executable, *arguments], input=stdin, capture_output=True, text=True)
+def python(*arguments):
+    return subprocess.run([sys.executable, *arguments], capture_output=True, text=True)
 
 
 async def store_a_record(servers, **options):
@@ -75,11 +73,6 @@ async def test_the_production_check_fails_despite_a_memory_limit():
 async def test_the_demo_passes():
     result = python("-m", "node.cli.demo")
     assert result.returncode == 0, result.stdout + result.stderr
-
-
-async def test_patterns_are_matched():
-    result = python("-P", pattern_worker.__file__, stdin=json.dumps([["^b"], 0, ["a", "b"], 5]))
-    assert result.stdout == "[[1]]", result.stderr
 
 
 async def test_several_workers_are_refused(tmp_path):

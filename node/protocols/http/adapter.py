@@ -40,8 +40,7 @@ class HttpAdapter(HttpServer):
         api = node.api
         sessions = BrowserSessions(node)
         self._tasks = TaskGroup("http", on_failure=node.on_failure)
-        self._management = ManagementApi(self)
-        self._pipeline = RequestPipeline(self, sessions, self._management)
+        self._pipeline = RequestPipeline(self, sessions, ManagementApi(self))
         endpoints = (
             produce_endpoint(api),
             read_endpoint(api),
@@ -68,7 +67,6 @@ class HttpAdapter(HttpServer):
             await self._runner.cleanup()
         await self._tasks.cancel_and_wait()
         self._pipeline.close()
-        self._management.close()
 
     def new_connection(self) -> asyncio.Protocol:
         assert self._runner.server is not None

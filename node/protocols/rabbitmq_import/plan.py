@@ -31,10 +31,8 @@ from node.protocols.rabbitmq_import.definitions import (
 )
 from node.protocols.rabbitmq_import.policies import (
     FORWARDING_ADVICE,
-    PatternCompiler,
     PlannedPolicy,
     by_precedence,
-    compile_here,
     planned_policy,
     policies_in,
 )
@@ -76,14 +74,7 @@ class PlannedUser(NamedTuple):
 class ImportPlan:
     """Reads the whole file before anything is changed. Raises InvalidDefinitions."""
 
-    def __init__(
-        self,
-        file: DefinitionsFile,
-        report: ImportReport,
-        *,
-        with_users: bool,
-        compiler: PatternCompiler = compile_here,
-    ) -> None:
+    def __init__(self, file: DefinitionsFile, report: ImportReport, *, with_users: bool) -> None:
         self.virtual_hosts: dict[str, PutVirtualHostRequest] = {}  # by RabbitMQ's name
         self.policies: list[PlannedPolicy] = []
         # quorumq exports the settings beside a resource's arguments as its "own" policy, which is
@@ -106,7 +97,7 @@ class ImportPlan:
                 self._add_declaration(_item(kind, definition), definition)
         for definition in file.items("bindings"):
             self._add_binding(definition)
-        self._add_policies(file, compiler)
+        self._add_policies(file)
         if with_users:
             self._add_users(file)
         elif count := len(list(file.items("users"))):
@@ -272,11 +263,11 @@ class ImportPlan:
         if not sns_bindings.is_redrive(binding):  # It comes with its subscription.
             self.bindings.append(PlannedBinding(item, binding))
 
-    def _add_policies(self, file: DefinitionsFile, compiler: PatternCompiler) -> None:
+    def _add_policies(self, file: DefinitionsFile) -> None:
         policies = {}
         for item, given in policies_in(file):
             namespace = self._namespace(given)
-            if (planned := planned_policy(item, given, namespace, self._report, compiler)) is None:
+            if (planned := planned_policy(item, given, namespace, self._report)) is None:
                 continue
             kind, _, name = item.name.partition(".")
             owner = ImportItem(kind, item.vhost, name)

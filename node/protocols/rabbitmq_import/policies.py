@@ -6,20 +6,19 @@ its values as settings of their own.
 
 from __future__ import annotations
 
-import re
-import warnings
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 from node.api.policy_rules import (
     ResourceKind,
+    UnstoredPattern,
     check_policy,
     compile_pattern,
     matched_kinds,
     skipped_kinds,
 )
 from node.base.rpc.errors import RequestRefused
-from node.protocols.rabbitmq_import.definitions import PREDECLARED, Definition, DefinitionsFile
+from node.protocols.rabbitmq_import.definitions import Definition, DefinitionsFile
 from node.protocols.rabbitmq_import.policy_json import (
     EFFECTIVE_KEYS,
     STORAGE_KEYS,
@@ -31,25 +30,13 @@ from quorumq.v1 import policies_pb2 as pb
 
 FORWARDING_ADVICE = "Run a program that consumes from one side and publishes to the other."
 
-# This returns a test for the names in which a pattern occurs. It raises ValueError.
-PatternCompiler = Callable[[str], Callable[[str], object]]
-
 
 class PlannedPolicy(NamedTuple):
     item: ImportItem
     policy: pb.Policy
     kinds: tuple[ResourceKind, ...]
-    matches: Callable[[str], object]
+    matches: Callable[[str], bool]  # With a `pattern_fault`, it can raise TooManySteps.
     pattern_fault: str  # Why no stored policy can have the pattern, if that is so.
-
-
-def compile_here(pattern: str) -> Callable[[str], object]:
-    """A PatternCompiler that uses `re` in this process, which a slow pattern can block."""
-    try:
-        with warnings.catch_warnings(action="error"):  # Python only warns about [[:alpha:]].
-            return re.compile(pattern, re.ASCII).search
-    except (re.error, Warning, OverflowError, RecursionError) as error:
-        raise ValueError(str(error)) from error
 
 
 def policies_in(file: DefinitionsFile) -> Iterator[tuple[ImportItem, Definition]]:
@@ -60,19 +47,8 @@ def policies_in(file: DefinitionsFile) -> Iterator[tuple[ImportItem, Definition]
             yield ImportItem("operator policy", one.vhost, one.get("name", str)), one.inner("value")
 
 
-def unbounded_patterns(file: DefinitionsFile) -> tuple[list[str], set[str]]:
-    """Returns the patterns for which a plan needs a PatternCompiler, and the names to test."""
-    patterns = {policy.get("pattern", str) for _, policy in policies_in(file)}
-    names = {one.get("name", str) for kind in ("queues", "exchanges") for one in file.items(kind)}
-    return sorted(filter(_pattern_fault, patterns)), {*names, *PREDECLARED}
-
-
 def planned_policy(
-    item: ImportItem,
-    given: Definition,
-    namespace: str,
-    report: ImportReport,
-    compiler: PatternCompiler,
+    item: ImportItem, given: Definition, namespace: str, report: ImportReport
 ) -> PlannedPolicy | None:
     """Reports what has no equivalent. Returns None for an invalid policy."""
     try:
@@ -86,9 +62,9 @@ def planned_policy(
     policy.pattern = pattern
     fault = _pattern_fault(pattern)
     try:
-        matches = compiler(pattern) if fault else compile_pattern(pattern).occurs_in
-    except ValueError:
-        report.skip(item, f"Its pattern {fault}.", "Rewrite it in the file and import again.")
+        matches = (UnstoredPattern(pattern) if fault else compile_pattern(pattern)).occurs_in
+    except ValueError as error:
+        report.skip(item, f"Its pattern {error}.", "Rewrite it in the file and import again.")
         return None
     for key in sorted(given.table("definition").keys() - EFFECTIVE_KEYS):
         if key in STORAGE_KEYS:

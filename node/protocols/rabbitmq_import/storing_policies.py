@@ -14,7 +14,13 @@ from collections import defaultdict
 from copy import deepcopy
 from dataclasses import dataclass, replace
 
-from node.api.policy_rules import ResourceKind, folded_settings, matched_kinds, queue_kind
+from node.api.policy_rules import (
+    ResourceKind,
+    TooManySteps,
+    folded_settings,
+    matched_kinds,
+    queue_kind,
+)
 from node.base.impact_text import described_loss
 from node.base.work.pace import pause_if_due
 from node.protocols.definitions.planner import Change, Conflict, Item, Planner
@@ -183,7 +189,7 @@ class PolicyImporter:
         for planned in candidates:
             await pause_if_due()
             is_operator = planned.policy.is_operator
-            if is_operator not in seen and kind in planned.kinds and planned.matches(item.name):
+            if is_operator not in seen and kind in planned.kinds and self._matches(planned, item):
                 seen.add(is_operator)
                 if planned.item in self._folded:
                     folded[is_operator] = deepcopy(planned.policy)
@@ -192,6 +198,14 @@ class PolicyImporter:
         policy = folded.get(False, self._plan.own_policies.get(item))
         operator_policy = folded.get(True)
         return policy, operator_policy
+
+    def _matches(self, planned: PlannedPolicy, item: ImportItem) -> bool:
+        try:
+            return planned.matches(item.name)
+        except TooManySteps:
+            problem = f"The pattern of {planned.item.name} needs too many steps for this name."
+            self._report.lacks(item, problem, "Anchor or simplify it, and import again.")
+            return False
 
 
 def _own_settings(declared: QueueConfig, settings: pb.PolicySettings) -> QueueConfig | None:

@@ -139,6 +139,18 @@ async def test_a_policy_deletes_existing_messages_only_with_consent(cluster, *, 
         assert (await effective(cluster, queue="jobs"))["length_max"][0] == 1
 
 
+@with_amqp(nodes=1)
+async def test_a_name_that_is_too_costly_for_a_folded_pattern_is_reported(cluster, *, capsys):
+    async with await ClusterBackend(cluster).connect() as client:
+        document = {
+            "queues": [{"name": "a" * 60}, {"name": "aba"}],
+            "policies": [policy("short", r"(a+)+[bc]\1", max_length=1)],
+        }
+        _, problems = await imported(client, capsys, document)
+        assert "too many steps" in problems["a" * 60]
+        assert (await effective(cluster, queue="aba"))["length_max"][0] == 1
+
+
 @pytest.mark.parametrize("blocker", ["limit", "pattern"])
 def test_policies_that_cannot_be_stored_apply_to_the_queues_of_the_file(
     capsys, monkeypatch, blocker

@@ -13,12 +13,12 @@ from node.api.context import RequestContext
 from node.api.virtual_host_rules import TAG_LENGTH_MAX, TAGS_MAX
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.paging import PAGE_SIZE_MAX
+from node.base.work.budget import WorkBudget
 from node.protocols.amqp.vhosts import namespace_of
 from node.protocols.http import json_input
 from node.protocols.http.errors import HttpRefused
 from node.protocols.http.exchange import Exchange, JsonReply
 from node.protocols.http.json_input import JsonObject
-from node.protocols.http.rabbitmq.patterns import PatternMatcher
 from node.protocols.http.server import HttpServer
 from quorumq.errors import QuorumqError
 from quorumq.v1.policies_pb2 import ListPoliciesRequest, Policy
@@ -37,7 +37,7 @@ class ManagementCall:
     server: HttpServer
     exchange: Exchange
     path: Mapping[str, str]
-    patterns: PatternMatcher
+    pattern_budget: WorkBudget  # The regular expressions of all requests share it.
 
     @property
     def api(self) -> BrokerApi:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
 
 from node.api.exchanges import sns_bindings
 from node.base.rpc.errors import RequestRefused
@@ -36,7 +35,6 @@ from node.protocols.rabbitmq_import.definitions import (
     InvalidDefinitions,
 )
 from node.protocols.rabbitmq_import.plan import ImportPlan
-from node.protocols.rabbitmq_import.policies import PatternCompiler, unbounded_patterns
 from node.protocols.rabbitmq_import.policy_json import policy_item
 from node.protocols.rabbitmq_import.report import ImportReport
 from node.v1.virtual_hosts_pb2 import VirtualHost
@@ -45,7 +43,6 @@ from quorumq.v1.policies_pb2 import Policy
 from quorumq.v1.queues_pb2 import QueueInfo
 from quorumq.v1.security_pb2 import ListUsersRequest
 
-POLICIES_CPU_S = 5
 _LIMITS = "vhost-limits"
 _ACCESS_SECTIONS = ("users", "permissions", "topic_permissions")
 
@@ -150,31 +147,9 @@ async def _planned(call: ManagementCall, file: DefinitionsFile, report: ImportRe
     with_users = vhost is None and any(body.get(section) for section in _ACCESS_SECTIONS)
     if with_users:  # A caller who may not manage users is refused before anything changes.
         await call.api.security.list_users(ListUsersRequest(), call.context)
-    compiler = await _compiler(call, file)
     return await call.exchange.convert(
-        size, lambda: ImportPlan(file, report, with_users=with_users, compiler=compiler)
+        size, lambda: ImportPlan(file, report, with_users=with_users)
     )
-
-
-async def _compiler(call: ManagementCall, file: DefinitionsFile) -> PatternCompiler:
-    """Returns a stand-in for compiling the policy patterns that could take unbounded time.
-
-    Those patterns are matched against the file's names in advance, in another process with a limit
-    on CPU time. The import then only looks up the results.
-    """
-    patterns, names = await call.exchange.convert(
-        call.exchange.body_bytes, lambda: unbounded_patterns(file)
-    )
-    found = await call.patterns.search(patterns, 0, names, cpu_s=POLICIES_CPU_S) if patterns else []
-    results = dict(zip(patterns, found, strict=True))
-
-    def compiled(pattern: str) -> Callable[[str], object]:
-        result = results[pattern]  # the matching names, or the text of an error
-        if isinstance(result, str):
-            raise ValueError(result)
-        return result.__contains__
-
-    return compiled
 
 
 def _parameters(policies: list[Policy], hosts: list[VirtualHost]) -> list[JsonObject]:

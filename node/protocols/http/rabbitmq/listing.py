@@ -11,6 +11,7 @@ from node.protocols.http import json_input
 from node.protocols.http.exchange import JsonReply
 from node.protocols.http.json_input import JsonObject
 from node.protocols.http.rabbitmq.call import ITEM_BYTES, ManagementCall
+from node.protocols.http.rabbitmq.patterns import matching_names
 
 PAGE_SIZE = 100
 PAGE_SIZE_MAX = 500
@@ -85,7 +86,8 @@ async def _filter_by_name(
     if not call.is_set("use_regex"):
         name = name.lower()
         return [item for item in items if name in item.get("name", "").lower()]
-    found = await call.patterns.matching(name, {item.get("name", "") for item in items})
+    names = {item.get("name", "") for item in items}
+    found = await call.pattern_budget.run(matching_names(name, names))
     return [item for item in items if item.get("name", "") in found]
 
 

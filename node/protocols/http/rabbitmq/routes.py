@@ -11,6 +11,7 @@ from aiohttp import web
 from node.api.auth.credentials import Credentials, Password
 from node.api.auth.options import AuthMode
 from node.base.rpc.errors import RequestRefused
+from node.base.work.budget import WorkBudget
 from node.protocols.amqp.errors import AmqpError, ReplyCode
 from node.protocols.amqp.handshake import GUEST
 from node.protocols.connection.login import TOKEN_USER, credentials_of
@@ -34,7 +35,6 @@ from node.protocols.http.rabbitmq import (
     vhosts,
 )
 from node.protocols.http.rabbitmq.call import Handler, ManagementCall, missing
-from node.protocols.http.rabbitmq.patterns import PatternMatcher
 from node.protocols.http.server import HttpServer
 
 _OPERATION = "RabbitmqManagement"
@@ -162,7 +162,7 @@ class ManagementApi:
 
     def __init__(self, server: HttpServer) -> None:
         self._server = server
-        self._patterns = PatternMatcher()
+        self._pattern_budget = WorkBudget()
 
     def endpoint_of(self, request: web.Request) -> JsonEndpoint:
         handle = partial(self._handle, request)
@@ -185,9 +185,6 @@ class ManagementApi:
         }
         return JsonReply(lambda: error, status=status, headers=headers)
 
-    def close(self) -> None:
-        self._patterns.close()
-
     async def _handle(self, request: web.Request, exchange: Exchange) -> JsonReply:
         handlers, path = _resolve(request)
         handler = handlers.get("GET" if request.method == "HEAD" else request.method)
@@ -203,7 +200,7 @@ class ManagementApi:
         if listed and "vhost" in path and path["vhost"] not in listed:
             raise missing(f"vhost {path['vhost']} not found")
         try:
-            return await handler(ManagementCall(self._server, exchange, path, self._patterns))
+            return await handler(ManagementCall(self._server, exchange, path, self._pattern_budget))
         except AmqpError as error:
             raise HttpRefused(_STATUS_BY_CODE.get(error.code, 400), error.text) from None
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from base64 import b64encode
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from typing import Any
 from urllib.parse import quote, urlsplit
 
@@ -158,13 +158,8 @@ def _plan(data: bytes, queues: Collection[str], namespace: str, report: ImportRe
     except (ValueError, AttributeError, KeyError, TypeError) as error:
         raise InvalidDefinitions(f"the definitions are malformed: {error!r}") from None
     file = DefinitionsFile(json.dumps(document).encode(), vhost_of(namespace))
-    plan = ImportPlan(file, report, with_users=False, compiler=_refuse_pattern)
+    plan = ImportPlan(file, report, with_users=False)
     for vhost in plan.virtual_hosts:
         report.omits_settings(vhost, "its limits would also apply to this cluster's own clients")
     plan.virtual_hosts.clear()
     return plan
-
-
-def _refuse_pattern(pattern: str) -> Callable[[str], object]:
-    """Makes the import report a pattern that has no step limit, which could stall the node."""
-    raise ValueError(pattern)

@@ -1,18 +1,25 @@
-"""Matches names against the regular expressions of policies, in bounded time."""
+"""Matches names against the regular expressions of policies and requests, in bounded time."""
 
 from __future__ import annotations
 
 import re
+from bisect import bisect_left
 from functools import lru_cache
 
 import pcre2
 
 PATTERN_BYTES_MAX = 1_000
 PATTERN_STEPS_MAX = 10_000
+UNSTORED_BYTES_MAX = 16_384
+
+_COMPILED_BYTES_MAX = 65_536  # PCRE2 refuses to compile more.
+_STEPS_OF_LARGEST = 300  # the step limit of an UnstoredPattern of that size
+_COPIES_MAX = 512
 
 # Backreferences and recursion, whose work the step limit does not count, and control verbs such as
 # `(*LIMIT_MATCH)`, which could raise the limit.
 _UNBOUNDED = re.compile(r"\\[1-9gk]|\(\?(?:P[=>]|R|&|[+-]?[0-9])|\(\*")
+_RECURSION_OR_VERB = re.compile(r"\\g[<']|\(\?(?:P>|R|&|[+-]?[0-9])|\(\*")
 # A group without nested groups, classes, escapes or comments. A `|` in it has no effect outside it.
 _PLAIN_GROUP = re.compile(r"\([^()\[\\#]*\)")
 # An optional `^`, and then the literal characters that no quantifier makes optional.
@@ -33,13 +40,7 @@ class NamePattern:
             raise ValueError(f"is longer than {PATTERN_BYTES_MAX} bytes")
         if found := _UNBOUNDED.search(text):
             raise ValueError(f"has {found[0]}, but references and verbs are not supported")
-        # One anchored match with a leading `.*?`, as a search would reset the limit at every byte.
-        whole = b"(*LIMIT_MATCH=%d)(?s:.*?)(?:%b\\E)" % (PATTERN_STEPS_MAX, data)
-        try:
-            pcre2.compile(data, jit=False)  # rejects parentheses that would pair with the wrapper's
-            self._match = pcre2.compile(whole, jit=False).match
-        except pcre2.LibraryError as error:
-            raise ValueError(f"is not a regular expression: {error}") from None
+        self._match = _compiled(data, PATTERN_STEPS_MAX).match
         # Most names lack the text with which a pattern begins, and need no call of the engine.
         self._literal = ""  # Every matching name contains this,
         self._start = ""  # and begins with this.
@@ -60,3 +61,57 @@ class NamePattern:
 
 
 compile_pattern = lru_cache(maxsize=4_096)(NamePattern)
+
+
+class TooManySteps(Exception):
+    """It is unknown whether the pattern occurs in the name."""
+
+
+class UnstoredPattern:
+    """A pattern that serves one request. It may be longer than a policy's, and have backreferences.
+
+    One step can run through the whole compiled pattern, which a short text such as `(?:\\B){6000}`
+    makes large. So the larger the compiled pattern is, the fewer steps it gets.
+    """
+
+    def __init__(self, text: str, *, ignores_case: bool = False) -> None:
+        """Raises ValueError if the pattern is invalid, too long or unsupported."""
+        data = text.encode()
+        if len(data) > UNSTORED_BYTES_MAX:
+            raise ValueError(f"is longer than {UNSTORED_BYTES_MAX} bytes")
+        if found := _RECURSION_OR_VERB.search(text):
+            raise ValueError(f"has {found[0]}, but recursion and verbs are not supported")
+        steps = _STEPS_OF_LARGEST * _copies_that_compile(data)
+        flags = pcre2.IGNORECASE if ignores_case else pcre2.NOFLAG
+        self._match = _compiled(data, steps, flags).match
+
+    def occurs_in(self, name: str) -> bool:
+        """Raises TooManySteps."""
+        try:
+            return self._match(name.encode(errors="replace")) is not None
+        except pcre2.LibraryError:
+            raise TooManySteps from None
+
+
+def _compiled(data: bytes, steps: int, flags: int = 0) -> pcre2.Pattern:
+    # One anchored match with a leading `.*?`, as a search would reset the limit at every byte.
+    whole = b"(*LIMIT_MATCH=%d)(?s:.*?)(?:%b\\E)" % (steps, data)
+    try:
+        pcre2.compile(data, jit=False)  # rejects parentheses that would pair with the wrapper's
+        return pcre2.compile(whole, flags, jit=False)
+    except pcre2.LibraryError as error:
+        raise ValueError(f"is not a regular expression: {error}") from None
+
+
+def _copies_that_compile(data: bytes) -> int:
+    """Measures a compiled pattern, whose size the library does not report. Returns at least 1."""
+
+    def is_too_many(copies: int) -> bool:
+        try:
+            pcre2.compile(b"(?:%b\\E){%d}" % (data, copies), jit=False)
+        except pcre2.LibraryError:
+            return True
+        return False
+
+    most = min(_COPIES_MAX, _COMPILED_BYTES_MAX // (len(data) + 1))
+    return 1 + bisect_left(range(2, most + 1), True, key=is_too_many)
