@@ -10,7 +10,10 @@
     partition.py                      does so for a partition
     shared_group.py, instance.py      do so for a shared group, one partition at a time
     mirrors.py                        handles the commands and the catalog pages of mirrors
-    replicas.py                       does so for every replica, and describes the losses
+    unknown_groups.py                 adds the stored groups that the catalog has lost to it
+    group_repair.py                   checks one group, and has it rebuilt if it is damaged
+    losses.py                         describes the losses to the operator
+    replicas.py                       repairs the catalog, and then every other replica
     directory.py                      runs these steps, and writes the new directory
 
 The result may lack acknowledged writes, so its replicas are marked as salvaged, and take no part in

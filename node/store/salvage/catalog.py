@@ -4,8 +4,8 @@ The catalog is stored in three parts: a checkpoint of the rows in memory, the *p
 rows of shared topics, and the log of later commands. The log is replayed only up to its first gap,
 because later commands would allocate other ids than those under which the partitions are stored.
 
-replicas.py then compares the result with the stored partitions. A partition that the catalog lacks
-is *adopted*: it gets a new topic, so that its records can be read.
+unknown_groups.py then compares the result with the stored partitions. A partition that the catalog
+lacks is *adopted*: it gets a new topic, so that its records can be read.
 """
 
 from __future__ import annotations
@@ -58,6 +58,7 @@ class SalvagedCatalog:
         self._machine = CatalogMachine(self.catalog, CATALOG_CODEC)
         self.lost_entries = 0
         self.is_rebuilt = False
+        self._known_topics_end = 0  # The catalog is right about the topics below this number.
         self._basis = self._load()
 
     def _load(self) -> _Basis:
@@ -104,6 +105,14 @@ class SalvagedCatalog:
         is certain that `start_empty` will not follow."""
         if self._basis is _Basis.FRAGMENTS:
             self._repair_pages(same_checkpoint=False)
+        if not self.is_rebuilt:
+            self._known_topics_end = self.catalog.numbers.next_topic
+
+    def is_topic_deleted(self, number: int) -> bool:
+        """Returns whether a topic is absent because it was deleted, and not through damage. Call
+        `keep_shared_topics` first."""
+        is_known = number < self._known_topics_end or self.was_deleted(number)
+        return is_known and self.catalog.topic(number) is None
 
     def start_empty(self, cluster_id: str, node_id: int, incarnation: str) -> Member:
         """Begins a catalog with only this node, in place of one that is lost."""
