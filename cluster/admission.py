@@ -30,6 +30,7 @@ from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from cluster.addresses import split_host_port
 from cluster.controller.catalog import Catalog
 from cluster.founding import GREET, REGISTER
 from cluster.host import Host
@@ -191,7 +192,7 @@ class Admission:
     def _note_duplicate(self, peer: Peer, source: str, reason: str) -> None:
         node_id = self._catalog.machine_of(peer.node_id)
         address, _ = split_endpoint(peer.endpoint)
-        trait = f"the peer port {address.rpartition(':')[2]}"
+        trait = f"the peer port {split_host_port(address)[1]}"
         if peer.endpoint == self._registered_address(peer):
             trait = "the same peer_advertise"
         warning = (

@@ -418,12 +418,6 @@ def encode_frame(data: bytes) -> bytes:
     return _pack(len(data), len(data) ^ _ONES, crc32c(data)) + data
 
 
-def address_of(endpoint: str) -> tuple[str, int]:
-    """Parses `host:port` or `[v6]:port`. Raises ValueError."""
-    host, _, port = endpoint.rpartition(":")
-    return host.strip("[]"), int(port)
-
-
 def wake(waiter: asyncio.Future[None] | None) -> None:
     if waiter is not None and not waiter.done():
         waiter.set_result(None)

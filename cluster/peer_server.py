@@ -20,8 +20,9 @@ from typing import Any, NoReturn
 
 from google.protobuf.message import DecodeError
 
+from cluster.addresses import address_of, host_of
 from cluster.buffers import Buffer
-from cluster.frames import FRAME_BYTES_MAX, QUEUED_BYTES_MAX, Frames, address_of, encode_frame
+from cluster.frames import FRAME_BYTES_MAX, QUEUED_BYTES_MAX, Frames, encode_frame
 from cluster.identity import GOOD, Identity, decode_hello, refusal
 from cluster.interfaces import CatchUpChunk, Peer, PeerError, Receiver
 from cluster.multiplexer import Multiplexer, SharedStream
@@ -230,7 +231,7 @@ class PeerServer:
         """Returns the peer that sent `hello`. Raises PeerError if it must not be served."""
         peer = self._identity.admit(hello, method=method)
         if self._identity.is_member(hello):
-            await self._receiver.admit(peer, frames.peer_address().rpartition(":")[0], method)
+            await self._receiver.admit(peer, host_of(frames.peer_address()), method)
         return peer
 
     @contextlib.contextmanager

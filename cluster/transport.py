@@ -19,7 +19,8 @@ from collections.abc import AsyncIterator, Callable
 
 from google.protobuf.message import DecodeError
 
-from cluster.frames import Frames, address_of, connect
+from cluster.addresses import address_of
+from cluster.frames import Frames, connect
 from cluster.identity import (
     ADMISSION_REFUSALS,
     GREET_METHOD,

@@ -22,6 +22,7 @@ import grpc
 import grpc.aio
 from grpc_health.v1 import health_pb2
 
+from cluster.addresses import split_host_port
 from node.base import config
 from node.base.private_files import GROUP_AND_OTHERS, remove_rights
 from node.base.system_calls import exit_code, on_exit
@@ -217,8 +218,9 @@ class LocalNode:
 
     def _endpoint(self, setting: str) -> str:
         """Returns where a program on this machine reaches a listener, or "" if it is disabled."""
-        host, colon, port = str(self.settings.get(setting) or "").rpartition(":")
-        return f"{_LOOPBACK_HOSTS.get(host, host)}{colon}{port}"
+        endpoint = str(self.settings.get(setting) or "")
+        host, port = split_host_port(endpoint)
+        return f"{_LOOPBACK_HOSTS[host]}:{port}" if host in _LOOPBACK_HOSTS else endpoint
 
     def _url(self, setting: str, plain: str = "http", encrypted: str = "https") -> str:
         endpoint = self._endpoint(setting)

@@ -7,7 +7,7 @@ import asyncio
 import aio_pika
 import pytest
 
-from node.base.config.values import port_of
+from cluster.addresses import port_of
 from node.local_cluster import LocalCluster
 from tests.amqp.management import ManagementCaller, segment
 from tests.kafka.waiting import PATIENCE_S

@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from cluster.frames import address_of
+from cluster.addresses import address_of
 from node.base.startup import EXIT_OK
 from node.base.tls.directory import LOOPBACK_HOSTS
 from node.local_cluster import LocalCluster

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import aiohttp
 import yarl
 
-from node.base.config.values import port_of
+from cluster.addresses import port_of
 from node.local_node import LocalNode
 
 

@@ -11,7 +11,7 @@ from contextlib import ExitStack
 import grpc.aio
 import pytest
 
-from node.base.config.values import port_of
+from cluster.addresses import port_of
 from node.cli.nodes.cluster import warnings_of
 from node.local_cluster import LocalCluster
 from node.protocols.connection.descriptors import client_connections_max, raise_open_files_limit

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from cluster.addresses import port_of
 from node.base import startup
-from node.base.config.values import port_of
 from node.local_cluster import LocalCluster
 from quorumq import connect, methods
 from quorumq.channel import CallFailed

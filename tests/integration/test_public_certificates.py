@@ -15,7 +15,7 @@ import redis
 from confluent_kafka import Producer
 from pika.credentials import ExternalCredentials
 
-from cluster.frames import address_of
+from cluster.addresses import address_of
 from node.base.config import PROTOCOLS
 from node.local_cluster import LocalCluster
 from quorumq import connect

@@ -13,7 +13,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from cluster.frames import address_of
+from cluster.addresses import address_of
 from node.base.startup import EXIT_CONFIG, PortInUse
 from node.base.tls.certificates import read_certificates
 from node.base.tls.directory import TlsDirectory

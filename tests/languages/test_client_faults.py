@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from clients.conformance.driver import running_adapter
-from node.base.config.values import port_of
+from cluster.addresses import port_of
 from node.local_cluster import LocalCluster
 from quorumq import connect
 from tests.integration.namespaces import python_in_namespace

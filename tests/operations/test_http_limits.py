@@ -5,7 +5,7 @@ import contextlib
 import json
 import ssl
 
-from node.base.config.values import port_of
+from cluster.addresses import port_of
 from node.local_cluster import LocalCluster
 from tests.integration.http_client import HttpCaller, post_head, raw_connection
 from tests.integration.metrics import metrics

@@ -28,7 +28,7 @@ _TLS = _each("cluster", "peer_tls tls_stream")
 # The part of cluster/ that node/ may use. It excludes Raft and the host.
 _CLUSTER_API = (
     *_each("cluster", "api buffers errors features interfaces load loop_pass pages pump tasks"),
-    *_each("cluster", "withdrawal worker_address worker_names"),
+    *_each("cluster", "addresses withdrawal worker_address worker_names"),
     *_each("cluster.controller", "catalog codec commands model plan"),
 )
 _CONTROLLER_MACHINE = _each(
@@ -67,11 +67,11 @@ RESTRICTED = {
     # The connection layer knows no protocol, and adapters reach the broker only through its API.
     "node.protocols.connection": (
         *("node.api", "node.base", "cluster.loop_pass", "cluster.tasks"),
-        *(*_TLS, "cluster.withdrawal", "quorumq.v1"),
+        *(*_TLS, "cluster.addresses", "cluster.withdrawal", "quorumq.v1"),
     ),
     "node.protocols": (
         *("node.api", "node.base", "node.v1", "cluster.buffers", "cluster.tasks"),
-        *(*_TLS, "cluster.withdrawal", "quorumq"),
+        *(*_TLS, "cluster.addresses", "cluster.withdrawal", "quorumq"),
     ),
     "node.store.storage": (
         "node.base",

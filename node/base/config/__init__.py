@@ -13,6 +13,7 @@ from itertools import combinations
 from pathlib import Path
 from typing import Any
 
+from cluster.addresses import host_of, port_of, with_port
 from cluster.worker_address import WORKER_ID_STEP, worker_endpoint
 from node.base.config.checks import check, ports_overlap
 from node.base.config.memory import sized_settings, worker_memory_limit
@@ -37,7 +38,6 @@ from node.base.config.settings import (
 )
 from node.base.config.sources import read_settings
 from node.base.config.standalone import is_member, with_standalone_defaults
-from node.base.config.values import port_of
 
 __all__ = [
     "ACTIVEMQ_LISTENERS",
@@ -96,11 +96,9 @@ class NodeConfig(Settings):
 
     def _without_wildcard(self, endpoint: str) -> str:
         """Replaces a host such as 0.0.0.0, which clients cannot dial, with that of `advertise`."""
-        host, _, port = endpoint.rpartition(":")
-        if host not in WILDCARD_HOSTS:
+        if host_of(endpoint) not in WILDCARD_HOSTS:
             return endpoint
-        advertised_host, _, _ = self.advertise.rpartition(":")
-        return f"{advertised_host}:{port}"
+        return with_port(self.advertise, port_of(endpoint))
 
     @property
     def machine_id(self) -> int:
@@ -167,8 +165,7 @@ def _port_after(name: str, endpoint: str, worker: int) -> str:
     port = port_of(endpoint) + worker
     if port > _PORT_MAX:
         raise ConfigError(name, f"worker {worker} would need port {port}")
-    host, _, _ = endpoint.rpartition(":")
-    return f"{host}:{port}"
+    return with_port(endpoint, port)
 
 
 def _check_workers(config: NodeConfig) -> None:

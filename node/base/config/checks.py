@@ -7,6 +7,7 @@ import re
 from importlib.util import find_spec
 from pathlib import Path
 
+from cluster.addresses import host_of, is_loopback, port_of
 from node.base.config.login_checks import check_login_providers
 from node.base.config.settings import (
     AUTH_MODES,
@@ -25,7 +26,6 @@ from node.base.config.settings import (
     names_any_host,
     variable_of,
 )
-from node.base.config.values import is_loopback, port_of
 
 
 def check(config: Settings) -> None:
@@ -71,7 +71,7 @@ def _check_choice(name: str, value: str, choices: tuple[str, ...]) -> None:
 
 def ports_overlap(one: str, other: str, ports: int = 1) -> bool:
     """Returns whether the ranges of `ports` ports that start at two endpoints share an address."""
-    hosts = {one.rpartition(":")[0], other.rpartition(":")[0]}
+    hosts = {host_of(one), host_of(other)}
     share_host = len(hosts) == 1 or not hosts.isdisjoint(WILDCARD_HOSTS)
     return share_host and abs(port_of(one) - port_of(other)) < ports
 
@@ -105,7 +105,7 @@ def _check_network(config: Settings) -> None:
     ):
         if is_one_machine and names_any_host(endpoint) and name != "peer_advertise":
             continue
-        if endpoint.rsplit(":", 1)[0] in WILDCARD_HOSTS:
+        if host_of(endpoint) in WILDCARD_HOSTS:
             raise ConfigError(name, f"{endpoint} is no address that others can reach: set {name}")
 
 
@@ -128,7 +128,7 @@ def _check_peers(config: Settings) -> None:
     for node_id, endpoint in config.peers.items():
         if endpoint in seen:
             raise ConfigError("peers", f"nodes {seen[endpoint]} and {node_id} are both {endpoint}")
-        if endpoint.rsplit(":", 1)[0] in WILDCARD_HOSTS:
+        if host_of(endpoint) in WILDCARD_HOSTS:
             raise ConfigError("peers", f"{endpoint} of node {node_id} is no address to reach")
         seen[endpoint] = node_id
     if config.advertise == config.peer_advertise:

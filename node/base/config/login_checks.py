@@ -6,8 +6,8 @@ import re
 from importlib.util import find_spec
 from urllib.parse import SplitResult, urlsplit
 
+from cluster.addresses import is_loopback_host
 from node.base.config.settings import SETTINGS, ConfigError, Settings
-from node.base.config.values import is_loopback
 
 USER_NAME_VARIABLE = "${username}"
 _ATTRIBUTE = r"[A-Za-z][A-Za-z0-9-]*"
@@ -89,4 +89,4 @@ def _parse_url(setting: str, url: str, schemes: tuple[str, str]) -> SplitResult:
 
 
 def _needs_tls(parts: SplitResult, config: Settings) -> bool:
-    return not config.auth_allow_plaintext_providers and not is_loopback(f"{parts.hostname}:0")
+    return not config.auth_allow_plaintext_providers and not is_loopback_host(parts.hostname or "")

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from cluster.addresses import is_loopback
 from node.base.config.settings import ConfigError, Settings, variable_of
 from node.base.config.standalone import DEFAULT_PASSWORD, DEFAULT_USER
-from node.base.config.values import is_loopback
 
 MEMBER_CHOICES = (
     "To require logins, set auth_mode=required and auth_root_token_file; `quorumq tls init` creates"

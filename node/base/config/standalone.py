@@ -9,9 +9,9 @@ import socket
 from collections.abc import Mapping
 from typing import Any
 
+from cluster.addresses import port_of, with_port
 from node.base.config.near_misses import closest_setting
 from node.base.config.settings import ANY_HOST, ConfigError, Settings
-from node.base.config.values import port_of
 
 DEFAULT_USER = "QUORUMQ_DEFAULT_USER"
 DEFAULT_PASSWORD = "QUORUMQ_DEFAULT_PASSWORD"
@@ -84,8 +84,8 @@ def with_standalone_defaults(given: Mapping[str, Any]) -> dict[str, Any]:
         host = ANY_HOST if is_tls_only else "127.0.0.1"
         settings.setdefault("kafka_advertise", f"{host}:{port_of(settings['kafka_listen'])}")
     if "kafka_extra_listen" not in given:
-        host, _, _ = settings["kafka_listen"].rpartition(":")
-        settings["kafka_extra_listen"] = {"containers": f"{host}:{_CONTAINERS_KAFKA_PORT}"}
+        listen = with_port(settings["kafka_listen"], _CONTAINERS_KAFKA_PORT)
+        settings["kafka_extra_listen"] = {"containers": listen}
         advertised = {"containers": f"{ANY_HOST}:{_CONTAINERS_KAFKA_PORT}"}
         settings.setdefault("kafka_extra_advertise", advertised)
     return settings

@@ -9,6 +9,8 @@ from collections.abc import Callable, Mapping
 from fractions import Fraction
 from pathlib import Path
 
+from cluster.addresses import split_host_port
+
 _QUANTITY = re.compile(r"([0-9]{1,30}(?:\.[0-9]{1,30})?|\.[0-9]{1,30})\s*([A-Za-z]+)\s*")
 _DURATION = re.compile(f"(?:{_QUANTITY.pattern})+")
 _UNIT_BYTES = {"b": 1} | {
@@ -128,20 +130,12 @@ def parse_endpoint(value: object) -> str:
     text = parse_text(value).strip()
     if not text:
         return ""
-    host, colon, port = text.rpartition(":")
-    if not colon or not _HOST.fullmatch(host):
+    host, port = split_host_port(text)
+    if ":" not in text or not _HOST.fullmatch(host):
         raise ValueRefused(f"{text!r} is not host:port")
     if not port.isascii() or not port.isdigit() or not 1 <= int(port) <= 65_535:
         raise ValueRefused(f"{text!r} has no port between 1 and 65535")
     return f"{host}:{int(port)}"
-
-
-def is_loopback(endpoint: str) -> bool:
-    host = endpoint.rpartition(":")[0].strip("[]").lower()
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
 
 
 def parse_host_patterns(value: object) -> tuple[str, ...]:
@@ -180,10 +174,6 @@ def parse_networks(value: object) -> tuple[str, ...]:
         return tuple(str(ipaddress.ip_network(name)) for name in parse_names(value))
     except ValueError as error:
         raise ValueRefused(f"{error}; write networks as 10.0.0.0/8 or fd00::/8") from None
-
-
-def port_of(endpoint: str) -> int:
-    return int(endpoint.rpartition(":")[2])
 
 
 def parse_peers(value: object) -> dict[int, str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from cluster.addresses import host_of
 from node.base.config import ANY_HOST, NodeConfig
 from node.base.config.open_ports import ports_beyond_loopback
 from node.base.tls.certificates import is_among
@@ -93,4 +94,4 @@ def host_warnings(config: NodeConfig, certified_hosts: Sequence[str]) -> Iterato
 
 
 def _host(endpoint: str) -> str:
-    return endpoint.rpartition(":")[0].strip("[]").lower()
+    return host_of(endpoint).lower()

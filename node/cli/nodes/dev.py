@@ -18,12 +18,13 @@ from typing import TYPE_CHECKING, BinaryIO
 import click
 import uvloop
 
+from cluster.addresses import is_loopback, split_host_port
 from cluster.tasks import TaskGroup
 from node.base import config, startup
 from node.base.config.open_ports import check_open_ports
 from node.base.config.sources import read_settings
 from node.base.config.standalone import STANDARD_PORTS
-from node.base.config.values import ValueRefused, is_loopback, parse_endpoint
+from node.base.config.values import ValueRefused, parse_endpoint
 from node.base.encryption.key_file import create_key_file
 from node.base.system_calls import port_lock
 from node.cli.framework import failures, option
@@ -455,7 +456,7 @@ class DevSupervisor:
         listen = str(settings["listen"])
         if is_loopback(listen):
             return
-        host, _, _ = listen.rpartition(":")
+        host, _ = split_host_port(listen)
         yield f"\nAll ports for clients listen on {host}."
         if settings.get("auth_mode") != "required":
             yield "They are unprotected: anyone who reaches them can read and delete all data."

@@ -13,6 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
+from cluster.addresses import port_of
 from node.base.config import NodeConfig, names_any_host, variable_of
 from node.base.config.standalone import (
     DEFAULT_USER,
@@ -20,7 +21,6 @@ from node.base.config.standalone import (
     closed_ports,
     names_default_user,
 )
-from node.base.config.values import port_of
 from node.base.startup import using_folder
 from node.cli.framework import failures
 from node.store.storage import standalone

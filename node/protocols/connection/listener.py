@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import NamedTuple, cast
 
+from cluster.addresses import address_of
 from cluster.tls_stream import TlsStream
 from node.base.background.timing import Cancellable, Timers
 from node.base.log_throttle import LogThrottle
@@ -87,12 +88,12 @@ class Listener:
         self, endpoint: str, new_protocol: Callable[[], asyncio.Protocol], proxy: ProxyPolicy | None
     ) -> None:
         """Adds an endpoint, which shares the limit on connections. Raises OSError."""
-        host, _, port = endpoint.rpartition(":")
-        everywhere = host in ("", "*", "[::]")  # For asyncio, `::` would leave IPv4 out.
+        host, port = address_of(endpoint)
+        everywhere = host in ("", "*", "::")  # For asyncio, `::` would leave IPv4 out.
         server = await asyncio.get_running_loop().create_server(
             partial(self._accept, new_protocol, proxy),
-            None if everywhere else host.strip("[]"),
-            int(port),
+            None if everywhere else host,
+            port,
             reuse_port=self._is_shared,
         )
         self._servers.append(server)

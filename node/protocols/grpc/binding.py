@@ -10,17 +10,19 @@ from pathlib import Path
 
 import grpc.aio
 
+from cluster.addresses import address_of
+
 
 async def bind(server: grpc.aio.Server, endpoint: str) -> None:
     """Raises OSError if the server cannot listen on `endpoint`."""
-    host, _, port = endpoint.rpartition(":")
-    everywhere = host in ("", "*", "[::]")  # gRPC accepts only the last spelling
+    host, port = address_of(endpoint)
+    everywhere = host in ("", "*", "::")  # gRPC accepts only the last spelling
     try:
         server.add_insecure_port(f"[::]:{port}" if everywhere else endpoint)
     except RuntimeError as error:
         # gRPC raises the same exception for every cause. A plain socket reveals the errno.
         addresses = await asyncio.get_running_loop().getaddrinfo(
-            "0.0.0.0" if everywhere else host.strip("[]"), int(port), type=socket.SOCK_STREAM
+            "0.0.0.0" if everywhere else host, port, type=socket.SOCK_STREAM
         )
         # IPv4 is tried first, because `localhost` may resolve to ::1 on a host without IPv6.
         for family, _, _, _, address in sorted(addresses):
@@ -30,10 +32,10 @@ async def bind(server: grpc.aio.Server, endpoint: str) -> None:
 
 async def listening_sockets(endpoint: str, *, is_shared: bool = False) -> list[socket.socket]:
     """Binds the addresses that gRPC would bind for `endpoint`. Raises OSError."""
-    host, _, port = endpoint.rpartition(":")
+    host, port = address_of(endpoint)
     addresses = await asyncio.get_running_loop().getaddrinfo(
-        None if host in ("", "*", "[::]", "0.0.0.0") else host.strip("[]"),
-        int(port),
+        None if host in ("", "*", "::", "0.0.0.0") else host,
+        port,
         type=socket.SOCK_STREAM,
         flags=socket.AI_PASSIVE,
     )

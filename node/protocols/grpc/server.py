@@ -13,6 +13,7 @@ from functools import partial
 
 import grpc.aio
 
+from cluster.addresses import port_of
 from cluster.tasks import TaskGroup
 from node.api.auth.credentials import AUTHORIZATION_BYTES_MAX
 from node.base import startup
@@ -74,7 +75,7 @@ class GrpcServer:
         )
         server = grpc.aio.server(options=options)
         origin_of = behind(TrustedProxies.of(config), relay.origin_of if relay else direct_origin)
-        port = int(config.listen.rpartition(":")[2])
+        port = port_of(config.listen)
         sockets = RelayedSockets(relay.transport_of) if relay else DirectSockets(port)
         clients = GrpcConnections(node.registry, sockets, origin_of, wall_ms, self._limit)
         tasks.start(clients.run(), name="gRPC connections")

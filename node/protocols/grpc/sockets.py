@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import NamedTuple, Protocol
 from urllib.parse import unquote
 
+from cluster.addresses import split_host_port
 from cluster.tls_stream import TlsStream
 from node.base.system_calls import open_descriptors
 from node.base.work.pace import paced
@@ -130,5 +131,5 @@ class DirectSockets:
 
 def address_of(peer: str) -> Address:
     """Parses a name such as `ipv4:127.0.0.1:50000` or `ipv6:%5B::1%5D:50000`."""
-    host, _, port = peer.partition(":")[2].rpartition(":")
+    host, port = split_host_port(peer.partition(":")[2])
     return unquote(host).strip("[]").partition("%")[0], int(port) if port.isdecimal() else 0

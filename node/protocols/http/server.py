@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from cluster.addresses import host_of
 from cluster.withdrawal import DISK_HANGS
 from node.base.background.timing import wait_until
 from node.base.rpc.errors import RequestRefused
@@ -64,7 +65,7 @@ class HttpServer:
             on_count=on_count,
             limit=node.new_limit(name, port.connections_max),
         )
-        own_hosts = (endpoint.rpartition(":")[0] for endpoint in (config.advertise, *endpoints))
+        own_hosts = map(host_of, (config.advertise, *endpoints))
         # In a listen address, `*` means every interface and not every name.
         named = (host for host in own_hosts if "*" not in host)
         self.guard = BrowserGuard((*config.http_allowed_hosts, *named), node.certified_hosts)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Container, Sequence
 from typing import NamedTuple
 
+from cluster.addresses import address_of, is_loopback_host
 from node.api.broker import BrokerApi
 from node.base.config import ANY_HOST
-from node.base.config.values import is_loopback
 from node.base.tls.certificates import is_among
 
 
@@ -50,7 +50,7 @@ class KafkaBrokers:
         # The first listener serves the container's host, and the others serve other machines.
         prefers_loopback = self.listener == "kafka"
         hosts = [host for host in certified_hosts if not host.startswith("*")]
-        hosts.sort(key=lambda host: is_loopback(f"{host}:0") != prefers_loopback)
+        hosts.sort(key=lambda host: is_loopback_host(host) != prefers_loopback)
         return self.reached_at(hosts[0] if hosts else local_host)
 
     def live(self) -> dict[int, BrokerAddress]:
@@ -85,7 +85,7 @@ class KafkaBrokers:
         return dict(sorted(found.items()))
 
     def _address(self, node_id: int, endpoint: str, zone: str) -> BrokerAddress:
-        host, _, port = endpoint.rpartition(":")
+        host, port = address_of(endpoint)
         if host == ANY_HOST:
-            host = self._local_host
-        return BrokerAddress(node_id, host.strip("[]"), int(port), zone or None)
+            host = self._local_host.strip("[]")
+        return BrokerAddress(node_id, host, port, zone or None)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
+from cluster.addresses import split_host_port
 from node.api.topics.topology import REPLICATION_FACTOR
 from node.base.filters.globs import compile_pattern
 from node.base.work.steps import mapped
@@ -83,7 +84,8 @@ _SECTIONS: dict[str, Callable[[ClientSession], Iterable[tuple[str, object]]] | N
 
 
 def _port(session: ClientSession) -> str:
-    return session.node.config.redis_listen.rpartition(":")[2] or "0"
+    _, port = split_host_port(session.node.config.redis_listen)
+    return port or "0"
 
 
 async def _config_get(session: ClientSession, args: Sequence[bytes]) -> Reply:

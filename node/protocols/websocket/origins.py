@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from cluster.addresses import host_of
 from node.base.config import NodeConfig
 from node.base.rpc.errors import RequestRefused
 from node.protocols.http.browser_guard import BrowserGuard
@@ -24,7 +25,7 @@ class OriginPolicy:
             pattern.lower().removesuffix("/") for pattern in getattr(config, self.setting)
         ]
         endpoints = (config.advertise, getattr(config, f"{listener}_listen") or "")
-        own_hosts = (endpoint.rpartition(":")[0] for endpoint in endpoints)
+        own_hosts = map(host_of, endpoints)
         named = (host for host in own_hosts if host and "*" not in host)
         self._guard = BrowserGuard((*config.http_allowed_hosts, *named), certified_hosts)
 

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from wsproto import ConnectionType, WSConnection, events
 
-from node.base.config.values import port_of
+from cluster.addresses import port_of
 from tests.integration.load import WITHIN_S
 
 _SO_ATTACH_FILTER = 26

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 
+from cluster.addresses import split_host_port
 from node.api.admin.connections.model import PROTOCOLS, ConsumerState, LiveConnection
 from node.base.rpc.errors import bad_request
 from node.store.metadata.catalog import TopicCatalog
@@ -134,7 +135,7 @@ def _parsed_address(text: str) -> tuple[IPv4Network | IPv6Network | None, int | 
     """Returns the network and the port of an address filter. None matches any."""
     if not text:
         return None, None
-    host, _, port = text.rpartition(":")
+    host, port = split_host_port(text)
     has_port = port.isdecimal() and (host.endswith("]") or (bool(host) and ":" not in host))
     try:
         network = ip_network((host if has_port else text).strip("[]"), strict=False)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from node.base.config.values import port_of
+from cluster.addresses import port_of
 from node.base.work.pace import paced
 from node.protocols.amqp.handshake import node_name
 from node.protocols.http import json_input

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from cluster.addresses import host_of, port_of
 from node.api.auth.permissions import Action, Permission
 from node.base.config import PROTOCOLS
-from node.base.config.values import port_of
 from node.protocols.amqp.arguments import DECLARABLE_TYPES
 from node.protocols.amqp.handshake import PRODUCT, RABBITMQ_VERSION, node_name
 from node.protocols.http.exchange import JsonReply
@@ -60,7 +60,7 @@ async def get_overview(call: ManagementCall) -> JsonReply:
             {
                 "node": name,
                 "protocol": protocol,
-                "ip_address": endpoint.rpartition(":")[0].strip("[]"),
+                "ip_address": host_of(endpoint),
                 "port": port_of(endpoint),
             }
             for protocol, endpoint in own_listeners(call).items()

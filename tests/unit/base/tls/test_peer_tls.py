@@ -12,9 +12,10 @@ from pathlib import Path
 import pytest
 
 from cluster import peer_server
+from cluster.addresses import address_of
 from cluster.controller import commands as c
 from cluster.founding import GREET, REGISTER, announced, check_registrant
-from cluster.frames import Frames, address_of, connect
+from cluster.frames import Frames, connect
 from cluster.identity import Identity, answer_of
 from cluster.interfaces import PeerError
 from cluster.peer_server import PeerServer
