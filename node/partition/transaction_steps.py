@@ -146,10 +146,9 @@ def end_inputs(machine: Partition, transaction: int, *, is_committed: bool) -> N
                 queue, transaction, is_committed=is_committed, wall_time_ms=machine.wall_time_ms
             )
     machine.mqtt.end_transaction(transaction, is_committed=is_committed)
-    before = {
-        subscription_id: stable_position(machine, subscription_id)
-        for subscription_id in machine.positions.staged_in(transaction)
-    }
+    if not (subscription_ids := machine.positions.staged_in(transaction)):
+        return
+    before = {one: stable_position(machine, one) for one in subscription_ids}
     previous = {one: machine.positions.get(one) for one in before}
     machine.positions.end_transaction(
         transaction,

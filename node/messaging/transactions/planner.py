@@ -15,7 +15,7 @@ from itertools import islice
 
 from cluster.api import RandomSource
 from node.base.records.batches import RECORD_OVERHEAD_BYTES, batch_of
-from node.base.records.ingest import BatchRefused, ingest_steps
+from node.base.records.ingest import BatchRefused, ingest_lone, ingest_steps
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, refused_of
 from node.base.work.pace import in_turns, pause_if_due
@@ -236,7 +236,7 @@ class StepPlanner:
                             await work.split(topic, single, is_copy=is_copy, partition=partition)
                         else:
                             refusals.setdefault(index, []).append((topic, refused))
-                await asyncio.sleep(0)
+                await pause_if_due()
         return refusals
 
     def _check_refusals(
@@ -286,8 +286,10 @@ def _split_into_batches(
 
 async def _refusal(topic: Topic, batch: bytes) -> RequestRefused | None:
     """Returns why the topic's limits refuse the batch, or None if they accept it."""
+    limits = settings_of(topic).limits
     try:
-        await in_turns(ingest_steps(batch, settings_of(topic).limits, has_producer=False))
+        if ingest_lone(batch, limits) is None:
+            await in_turns(ingest_steps(batch, limits, has_producer=False))
     except BatchRefused as error:
         return refused_of(error)
     return None

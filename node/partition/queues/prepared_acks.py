@@ -59,8 +59,10 @@ def prepare(queue: Queue, transaction: int, acks: QueueAcks) -> None:
         queue.has_changed = True
         session_id = queue.sessions[lease.session].session_id
         queue.context.transaction_changes.add(queue.number, session_id)
-        # A later settlement of these records then reports a lost lease, not an unknown record.
-        queue.leases.remove(row_id, replace(lease, expired=lease.expired | bits), bits)
+        if bits != lease.bits:
+            # A later settlement of these records then reports a lost lease, not an unknown record.
+            lease = replace(lease, expired=lease.expired | bits)
+        queue.leases.remove(row_id, lease, bits)
         common = lease.base_offset, bits, lease.history
         queue.prepared.add(
             Prepared(*common, transaction, lease_id, acks.failed_attempts_max, letter)

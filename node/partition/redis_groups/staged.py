@@ -18,6 +18,8 @@ from node.partition.redis_groups.group import PENDING_LEASE_ID
 def first_lost(queue: Queue, transaction: int, acks: QueueAcks) -> tuple[int, int] | None:
     """Returns the first offset that is not pending or belongs to another transaction, as a range
     like that of `prepared_acks.first_lost`. Returns None if all can be staged."""
+    if PENDING_LEASE_ID not in acks.acknowledged[::3]:
+        return None
     for chunk_key, bits in _ranges(acks):
         free = 0 if queue.group is None else queue.group.pending.unstaged(chunk_key, transaction)
         if lost := bits & ~free:
