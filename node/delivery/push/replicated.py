@@ -117,6 +117,7 @@ class ReplicatedSource:
         self._pass = running_pass()
         self._is_turn_due = False
         self._must_send = False  # Settlements may wait no longer for others.
+        self._is_transacted = False  # A transaction made the latest settlement.
         self._timer = Timer()
 
     # --- consumers -------------------------------------------------------------------------------
@@ -215,7 +216,8 @@ class ReplicatedSource:
             return
         if on_lost is not None:
             shared.watch(receipts, on_lost)
-        if disposition is Disposition.COMMITTED:
+        self._is_transacted = disposition is Disposition.COMMITTED
+        if self._is_transacted:
             shared.forget(receipts)
         else:
             shared.settle(receipts, disposition, reason, headers)
@@ -456,6 +458,10 @@ class ReplicatedSource:
         if self._polls.leases_ahead and ahead:
             # Otherwise each message would raise the window, and its acknowledgement lower it.
             ahead -= shared.delivered % (ahead // 2)
+        elif self._is_transacted and 4 * len(shared.buffer) > ahead and not shared.awaiting:
+            # A commit's entry leases nothing, so replacing each record would take another round.
+            # The window stays constant at what consumers can hold, until a quarter is left.
+            ahead = min(ahead, shared.enlisted)
         extra = len(self._polls.takers) + ahead
         if shared.record_bytes:
             shared.request(room + extra)

@@ -94,7 +94,7 @@ class SharedSession:
         self.buffered_bytes = 0
         self.record_bytes = 0  # the recent average size of a record
         self.delivered = 0  # and not settled yet
-        self._enlisted = 0  # those of them that a transaction is settling
+        self.enlisted = 0  # those of them that a transaction is settling
         self.unsent = 0  # settlements
         self.given_back = 0  # records in total
         self._interruptions = 0  # connections that an operator is closing
@@ -292,12 +292,12 @@ class SharedSession:
     @contextmanager
     def enlisting(self, records: int) -> Iterator[None]:
         """Counts delivered records as being settled by a transaction, while the block runs."""
-        self._enlisted += records
+        self.enlisted += records
         self.changed()
         try:
             yield
         finally:
-            self._enlisted -= records
+            self.enlisted -= records
             self.changed()
 
     @contextmanager
@@ -351,7 +351,7 @@ class SharedSession:
 
         A leader frees the credit of enlisted records before their consumer has room for more.
         """
-        window = min(max(0, self.delivered - self._enlisted) + records, LEASED_RECORDS_MAX)
+        window = min(max(0, self.delivered - self.enlisted) + records, LEASED_RECORDS_MAX)
         if window != self._window or window_bytes != self._window_bytes:
             reduction = self._window - window
             self._may_have_surplus |= reduction > 0
