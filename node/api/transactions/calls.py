@@ -63,6 +63,8 @@ SESSION_BYTES_MAX = 64
 _Target = pb.DescribeTransactionRequest | pb.AbortTransactionRequest
 
 _CHECKED_AT_ONCE = 250  # A message with a reply address has to be parsed.
+# Further commits spread over all coordinators, each of which limits its unfinished transactions.
+_OWN_COORDINATOR_COMMITS_MAX = 256
 
 
 @dataclass(eq=False, repr=False)
@@ -82,6 +84,7 @@ class TransactionApi:
         self._inspector = self._service.inspector
         # These are the idle sessions of buffered transactions, each with its last number.
         self._idle_sessions: list[tuple[str, int]] = []
+        self._running_commits = 0
         self.fenced = FencedTransactionApi(
             self._service.router, self._service.coordinators, self._admission
         )
@@ -190,6 +193,8 @@ class TransactionApi:
         else:
             session = own_session or self._new_session()
             number = 0
+        if not own_session:
+            session = self._placed(session, context)
         step.session = session
         step.number = number + 1
         deadline = Deadline(PATIENCE_S) if context.deadline is None else Deadline.of(context)
@@ -205,7 +210,11 @@ class TransactionApi:
             )
 
         attempt = partial(self._charged, user, step, messages, run) if user else run
-        response = await commit_with_retries(attempt, deadline, QUICK_RETRY_S)
+        self._running_commits += 1
+        try:
+            response = await commit_with_retries(attempt, deadline, QUICK_RETRY_S)
+        finally:
+            self._running_commits -= 1
         # A session can be reused once its commit has reached all partitions.
         if response.state == pb.TRANSACTION_STATE_COMMITTED and not own_session:
             self._idle_sessions.append((session, step.number))
@@ -222,6 +231,20 @@ class TransactionApi:
         size += sum(len(data) * len(route.topic_ids) for route, data, _ in messages)
         with self._routing.inflight_shares.taken(user if size else "", size):
             return await run()
+
+    def _placed(self, session: str, context: RequestContext) -> str:
+        """Returns the session, or a variant of it that belongs to this node's own coordinator.
+
+        Variants differ in their last two digits. New sessions would each leave a row behind.
+        """
+        stem = session[:-2]
+        if self._running_commits >= _OWN_COORDINATOR_COMMITS_MAX:
+            return stem + stem[:2]  # These digits are random, and so is the coordinator.
+        variants = (f"{stem}{ending:02x}" for ending in range(256))
+        chosen = self._service.coordinators.choose_session(
+            itertools.chain([session], variants), lambda one: session_caller(one, context).key
+        )
+        return chosen or session
 
     def _new_session(self) -> str:
         return f"{self._service.random.randrange(0, 1 << 128):032x}"

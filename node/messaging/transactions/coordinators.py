@@ -7,6 +7,7 @@ session, and decides whether that row's transaction commits.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -16,7 +17,7 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.messaging.transactions.driver import CoordinatorDriver
 from node.partition.coordinator import rows
-from node.store.metadata.coordinator_placement import CoordinatorPlacement
+from node.store.metadata.coordinator_placement import CoordinatorPlacement, group_among
 from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter
 from node.store.metadata.topics.producer_ids import ProducerIds
 from node.store.replica.local import LocalReplica
@@ -60,6 +61,22 @@ class Coordinators:
     def records_inputs(self) -> bool:
         """Whether a command may say which participants have the transaction's inputs."""
         return self.router.catalog.counters.machine_version >= features.TRANSACTION_INPUTS
+
+    def choose_session(self, sessions: Iterable[str], key_of: Callable[[str], str]) -> str | None:
+        """Returns the first session that belongs to this node's own coordinator, if there is one.
+
+        That is the first coordinator that the node leads. Its commands are not forwarded, and those
+        of concurrent transactions share Raft messages.
+        """
+        if (topic := self.placement.known) is None:
+            return None
+        group_ids = topic.group_ids
+        if (own_id := next(filter(self.router.elected_term, group_ids), None)) is None:
+            return None
+        for session in sessions:
+            if group_among(group_ids, key_of(session)) == own_id:
+                return session
+        return None
 
     def command(self, caller: Caller) -> own.CoordinatorCommand:
         """Returns a command of a new attempt, for the caller to complete."""
