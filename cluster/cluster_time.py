@@ -228,6 +228,10 @@ class ClusterTime:
         nodes[OWN] = _Bases(own.system_base_ms, own.base_ms, own.base_ms - own.unconfirmed_ms)
         # Of two clocks the earlier one wins, because a late time deletes data.
         system_ms, self._base_ms, confirmed_ms = self._medians(nodes)
+        if system_ms == self._base_ms == confirmed_ms and not self.jump_ms:
+            self.ignored = NO_JUMP
+            self.unconfirmed_ms = 0
+            return
         self.ignored = self.ignored.updated(_as_jump_ms(system_ms - self._base_ms), self.now_ms())
         self.unconfirmed_ms = _as_jump_ms(self._base_ms - confirmed_ms)
         jump_ms = _as_jump_ms(system_ms - confirmed_ms) or self.unconfirmed_ms

@@ -141,16 +141,18 @@ class DiskHealth:
         self._now_ms += self._tick_ms
         self._usual_ms = round(median_low(self._recent_ms))
         self._pressure_ms = self._pressure_ms + self._tick_ms if is_under_pressure else 0
-        if _STALL_MS <= self._running_ms() < _STALL_MS + self._tick_ms:
+        running_ms = self._running_ms()
+        if _STALL_MS <= running_ms < _STALL_MS + self._tick_ms:
             text = "the disk has not finished a flush for %d s: this node stores nothing until then"
             logger.error(text, _STALL_MS // 1000)
-        self._check_hang()
-        self._check_slowness()
+        self._check_hang(running_ms)
+        if self._slowness_ms or self._usual_ms >= self._slow_ms_min:
+            self._check_slowness()
 
-    def _check_hang(self) -> None:
+    def _check_hang(self, running_ms: int) -> None:
         if self._state is _State.WITHDRAWN:
             return  # It hears no peers.
-        wait_ms = max(self._running_ms(), self._pressure_ms - _PRESSURE_MS_MAX)
+        wait_ms = max(running_ms, self._pressure_ms - _PRESSURE_MS_MAX)
         if self.hangs:  # It stays so between two long flushes.
             wait_ms = max(wait_ms, self._last_wait_ms)
         if wait_ms < self._election_ms or not self._is_outpaced(wait_ms):

@@ -177,7 +177,8 @@ def _contradicts(group: Group, index: int, term: int) -> bool:
     log = group.core.log
     if index > log.commit_index:
         return log.commit_index > 0 and term < log.term(log.commit_index)
-    if index < log.first_index - 1:
+    # Most appends begin at the commit index, whose term is always known.
+    if index < log.commit_index and index < log.first_index - 1:
         return term > log.term(log.first_index - 1)
     return term != log.term(index)
 

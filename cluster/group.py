@@ -375,7 +375,7 @@ class Group:
             is_from_known_leader and type(message) is AppendEntries and self._may_postpone(message)
         )
         if kind is Heartbeat:
-            self.apply_soon()
+            self._postponable_bytes = 0
         # Replies that arrive after the majority's usually need no turn.
         is_reply = kind is AppendEntriesReply or kind is HeartbeatReply
         if not is_reply or core.has_committed or core.has_output:
@@ -485,7 +485,8 @@ class Group:
                 self._proposals.resolve(entry, reply)
         if self._reads:
             self._answer_reads()
-        self._notify_leadership()
+        if self._notified_leader_term or self.core.role is Role.LEADER:
+            self._notify_leadership()
         return has_more
 
     def _store_commit_index(self, batch: WriteBatch) -> None:

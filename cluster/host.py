@@ -657,7 +657,7 @@ class Host:
                 divergences = self.divergences
                 if type(message) in divergences.checked and divergences.rejects(group, message):
                     continue
-                if type(message) is Heartbeat and message.leader_commit > group.last_index:
+                if type(message) is Heartbeat and message.leader_commit > core.log.last_index:
                     raise LostDurableData(  # for example, an older copy of the data directory
                         f"group {group_id} ends at {group.last_index} here, and this node had"
                         f" acknowledged {message.leader_commit}"

@@ -149,6 +149,8 @@ def encode_envelopes(envelope: Envelope) -> list[list[bytes]]:
     The peer can then process the first while the rest are in transit. Order is preserved, the beat
     comes last, and a single message is never split.
     """
+    if len(envelope.messages) <= 1:
+        return [encode_envelope(envelope)]
     pieces: list[list[bytes]] = []
     piece, size = list[tuple[int, Message]](), 0
     for group_id, message in envelope.messages:

@@ -414,7 +414,7 @@ class RaftCore(RaftState):
         ready = Ready(
             self._ready_number,
             self.term,
-            log.hand_over(self._ready_number),
+            log.hand_over(self._ready_number) if log.unstable else [],
             hard_state,
             self.outbox,
             self.after_sync,

@@ -37,7 +37,8 @@ class PartitionMachine(Partition):
     def apply(self, index: int, term: int, command: c.Command) -> c.Outcome:
         """Applies the command of the entry at `index`. A command may depend on the entry's `term`,
         although none does yet."""
-        self.skip(index)
+        assert index > self.applied_index, f"entry {index} after {self.applied_index}"
+        self.applied_index = index
         if type(command.stamp) is c.MirroredStamp:
             return self._apply_mirrored(index, command.stamp.source_index, command)
         if type(command) is c.Offload:

@@ -386,8 +386,8 @@ class Queue:
                 del self.cancelled[offset]
                 bits ^= 1 << (offset - base_offset)
             self.settled.add(base_offset, bits ^ range_bits(0, count))
-        if holes := self.context.holes:
-            for hole in holes.within(base_offset, self.cursor + 1):
+        if self.context.holes.records:
+            for hole in self.context.holes.within(base_offset, self.cursor + 1):
                 first = hole.first_offset
                 end = min(hole.next_offset, self.cursor)
                 bits &= ~range_bits(first - base_offset, end - first)

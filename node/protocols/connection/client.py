@@ -71,7 +71,9 @@ class ClientConnection(asyncio.Protocol, LiveConnection, ABC):
     @property
     def is_writable(self) -> bool:
         """Deliveries must stop while this is false. `resume_output` is called afterwards."""
-        return self.output.has_room and not self.is_congested
+        output = self.output
+        # This repeats `is_congested`, because each delivery asks several times.
+        return output.has_room and not (self.budget.sending.is_tight and output.must_wait())
 
     @property
     def takes_input(self) -> bool:

@@ -186,7 +186,7 @@ def decode(data: bytes | memoryview) -> c.Command:
         message = pb.Command.FromString(bytes(data[_HEADER.size : header_bytes]))
     except DecodeError as error:
         raise UnknownCommand(f"not a command: {error}") from error
-    if message.machine_version:
+    if message.machine_version > features.MACHINE_VERSION:
         c.check_machine_version(message.machine_version)
     stamp = c.Stamp(message.log_time_ms, message.wall_time_ms)
     if message.HasField("source_index"):

@@ -8,23 +8,23 @@ from tests.tiers import tiered
 
 FLUSHES_MAX = 1.2
 BUDGETS = [
-    ("small", "amqp", 1_450),
-    ("small", "native", 1_650),
-    ("small", "mqtt", 2_020),
-    ("small", "amqp10", 1_570),
-    ("small", "openwire", 1_880),
-    ("small", "stomp", 1_610),
-    ("turns", "amqp", 1_330),
+    ("small", "amqp", 1_409),
+    ("small", "native", 1_606),
+    ("small", "mqtt", 1_800),
+    ("small", "amqp10", 1_531),
+    ("small", "openwire", 1_829),
+    ("small", "stomp", 1_564),
+    ("turns", "amqp", 1_294),
 ]
 # The Raft entries and the calls for each of 50 simultaneous messages to 50 queues.
 SIMULTANEOUS_BUDGETS = [
-    ("amqp", 0.3, 810),
-    ("amqp10", 0.3, 950),
-    ("openwire", 0.3, 1_390),
-    ("stomp", 0.3, 1_190),
-    ("mqtt", 0.3, 700),
-    ("native-shared", 0.3, 480),
-    ("native", 2, 640),  # Each topic has its own log.
+    ("amqp", 0.3, 746),
+    ("amqp10", 0.3, 820),
+    ("openwire", 0.3, 1_260),
+    ("stomp", 0.3, 1_100),
+    ("mqtt", 0.3, 670),
+    ("native-shared", 0.3, 447),
+    ("native", 2, 601),  # Each topic has its own log.
 ]
 
 

@@ -278,9 +278,14 @@ class Dispatcher:
         version = features.UNSEEN_RECORDS
         if local.group is local.raft or self._node.catalog.counters.machine_version < version:
             return  # Maintenance raises a dedicated partition.
-        settings = (leader.settings() for leader in self._leaders.busy.values())
-        if not any(one.count_every_delivery and one.failed_attempts_max for one in settings):
-            return
+        for leader in self._leaders.busy.values():
+            settings = leader.settings()
+            if settings.count_every_delivery and settings.failed_attempts_max:
+                self._raise_machine_version(version)
+                return
+
+    def _raise_machine_version(self, version: int) -> None:
+        local = self.local
         command = SetMachineVersion(local.store.stamp(), version)
         with suppress(RaftRefused):  # The update is then refused too, and both are repeated.
             proposal = local.group.propose(codec.encode(command), command, expected_term=self.term)
