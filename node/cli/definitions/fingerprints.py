@@ -1,7 +1,20 @@
 """Finds which settings in a file have changed since an earlier version, without keeping it.
 
-A file can name passwords, so only salted digests are kept. Those that depend on a password take as
-long to compute as the verifiers in the catalog.
+A standalone node applies its definitions file at every start. Applying all of it would undo what an
+operator has changed since, so the node applies only what has changed in the file. It cannot keep
+the earlier file for comparison, because a file can name passwords. It keeps salted digests instead,
+one for each setting of each item. An item is one definition, such as a queue or a user.
+
+For example, a new version of the file changes the password of the user `ann`:
+
+    item       setting    stored digest   new digest   `differs`
+    user ann   disabled   5c1e...         5c1e...      False, so an operator's change stays
+    user ann   password   90ab...         e7f2...      True, so the new password is applied
+
+The names of items and settings are stored as digests too. Digests that depend on a password take as
+long to compute as the verifiers in the catalog, so they make it no easier to guess.
+
+Nodes have stored these digests, so a change to any digested text makes its setting count as edited.
 """
 
 from __future__ import annotations
@@ -11,38 +24,32 @@ import hmac
 import json
 import secrets
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from google.protobuf.message import Message
 
 from node.api.auth.scram import ITERATIONS
-from node.cli.definitions import sections as s
 from node.cli.definitions.file import Definitions
-from node.cli.definitions.resource_forms import optional
-from node.cli.definitions.resource_settings import stated_settings
+from node.cli.definitions.file_settings import WHOLE_ITEM, ItemSettings, settings_in_file
 from node.protocols.definitions.planner import Item
-from node.protocols.definitions.settings import Settings, message_settings
-from node.protocols.definitions.topology import binding_settings
-from node.protocols.rabbitmq_import.applying import permission_item
-from node.protocols.rabbitmq_import.definitions import DefinitionsFile
 from node.protocols.rabbitmq_import.plan import ImportPlan
-from node.protocols.rabbitmq_import.queues import declared_settings
-from quorumq.v1.routing_pb2 import ExchangeInfo
 
 _DIGEST_BYTES = 16
-_WHOLE = ""  # In place of the name of a setting, this stands for a whole definition.
+
+# The digests of one item's values, by the digest of the setting's name.
+_SettingDigests = dict[str, str]
+# Stands for an item that a start may have applied in part. Every other item has a WHOLE_ITEM entry.
+_INTERRUPTED: _SettingDigests = {}
 
 
 @dataclass(frozen=True, slots=True)
 class Fingerprints:
-    """Describes one version of a file. Each setting has its own digest, so that an edit does not
-    undo what an operator has done to the other settings of the same definition."""
+    """Describes one version of a file. The fields are stored under these names."""
 
     salt: str = field(default_factory=lambda: secrets.token_hex(16))
-    # By the digest of the item, and then by that of the setting's name.
-    items: dict[str, dict[str, str]] = field(default_factory=dict)
+    items: dict[str, _SettingDigests] = field(default_factory=dict)  # by the digest of the item
     file: str = ""  # The digest of the file and its passwords, if `items` describes all of it.
     # The digests of the items that have differed on the node since it ran an earlier release.
     inherited: list[str] = field(default_factory=list)
@@ -59,74 +66,97 @@ class Fingerprints:
 
     def of_file(self, data: bytes, content: Definitions | ImportPlan) -> Fingerprints:
         """Returns the fingerprints of another version, with the same salt. It blocks."""
-        texts: dict[tuple[Item, str], list[str]] = defaultdict(list)
-        for item, settings in _settings(data, content):
-            texts.setdefault((item, _WHOLE), [])  # An item may have no settings.
-            for setting, value in settings.items():
-                texts[item, setting].append(json.dumps(value, sort_keys=True, default=_plain))
-        items: dict[str, dict[str, str]] = defaultdict(dict)
-        whole = hashlib.sha256(data)
-        for (item, setting), values in texts.items():
-            key = self._key(item)
-            text = "\0".join([key, setting, *sorted(values)])
-            name = self._digest(key + setting)
+        values_by_setting = _values_as_json(settings_in_file(data, content))
+        items: dict[str, _SettingDigests] = {}
+        file_hash = hashlib.sha256(data)
+        for (item, setting), values in values_by_setting.items():
+            item_key = self._item_key(item)
+            text = "\0".join([item_key, setting, *sorted(values)])
             if setting == "password":
-                items[key][name] = self._slow_digest(text)
-                whole.update(text.encode())
+                digest = self._slow_digest(text)
+                file_hash.update(text.encode())  # The password may be kept outside the file.
             else:
-                items[key][name] = self._digest(text)
-        return replace(self, items=dict(items), file=self._slow_digest(whole.hexdigest()))
+                digest = self._digest(text)
+            digests = items.setdefault(item_key, {})
+            digests[self._setting_key(item_key, setting)] = digest
+        file_digest = self._slow_digest(file_hash.hexdigest())
+        return replace(self, items=items, file=file_digest)
+
+    # --- comparing versions ----------------------------------------------------------------------
 
     def has(self, item: Item) -> bool:
-        return self._key(item) in self.items
+        return self._item_key(item) in self.items
 
-    def differs(self, earlier: Fingerprints, item: Item, setting: str = _WHOLE) -> bool:
+    def differs(self, earlier: Fingerprints, item: Item, setting: str = WHOLE_ITEM) -> bool:
         """Returns whether the item, or this setting, was added, changed or removed."""
-        key = self._key(item)
-        old = earlier.items.get(key)
-        new = self.items.get(key)
-        was_interrupted = old == {}  # See `attempted`.
-        if setting and new and not was_interrupted:
-            name = self._digest(key + setting)
-            return (old or {}).get(name) != new.get(name)
-        return old != new
+        item_key = self._item_key(item)
+        old = earlier.items.get(item_key)
+        new = self.items.get(item_key)
+        if setting == WHOLE_ITEM or not new:
+            return old != new
+        if old == _INTERRUPTED:
+            return True
+        setting_key = self._setting_key(item_key, setting)
+        old_digest = None if old is None else old.get(setting_key)
+        return old_digest != new.get(setting_key)
+
+    # --- what to store while a version is applied only in part -----------------------------------
+
+    def attempted(self, earlier: Fingerprints) -> Fingerprints:
+        """Returns the fingerprints by which every item of both versions counts as changed."""
+        items = {item_key: dict(_INTERRUPTED) for item_key in earlier.items | self.items}
+        return Fingerprints(self.salt, items, departed=earlier.departed)
 
     def except_for(self, pending: Collection[Item], earlier: Fingerprints) -> Fingerprints:
         """Returns the fingerprints by which the `pending` items still count as changed."""
         if not pending:
             return self
-        keys = {self._key(item) for item in pending}
-        items = {key: digests for key, digests in self.items.items() if key not in keys}
-        items |= {key: digests for key, digests in earlier.items.items() if key in keys}
-        return replace(self, items=items, file="")
+        pending_keys = {self._item_key(item) for item in pending}
+        applied = {key: digests for key, digests in self.items.items() if key not in pending_keys}
+        unapplied = {key: digests for key, digests in earlier.items.items() if key in pending_keys}
+        return replace(self, items=applied | unapplied, file="")
+
+    # --- the lists `inherited` and `departed` ----------------------------------------------------
 
     def with_inherited(self, items: Collection[Item]) -> Fingerprints:
-        return replace(self, inherited=sorted(map(self._key, items)))
+        return replace(self, inherited=sorted(map(self._item_key, items)))
 
     def inherited_among(self, items: Collection[Item]) -> set[Item]:
-        keys = set(self.inherited)
-        return {item for item in items if self._key(item) in keys}
+        inherited_keys = set(self.inherited)
+        return {item for item in items if self._item_key(item) in inherited_keys}
 
     def with_departed(self, users: Collection[Item]) -> Fingerprints:
-        return replace(self, departed=sorted(map(self._key, users)))
+        return replace(self, departed=sorted(map(self._item_key, users)))
 
     def has_departed(self, user: Item) -> bool:
-        return self._key(user) in self.departed
+        return self._item_key(user) in self.departed
 
-    def attempted(self, earlier: Fingerprints) -> Fingerprints:
-        """Returns the fingerprints by which every item of both versions counts as changed."""
-        items: dict[str, dict[str, str]] = {key: {} for key in earlier.items | self.items}
-        return Fingerprints(self.salt, items, departed=earlier.departed)
+    # --- digests ---------------------------------------------------------------------------------
 
-    def _key(self, item: Item) -> str:
+    def _item_key(self, item: Item) -> str:
         return self._digest(repr(tuple(item)))
 
+    def _setting_key(self, item_key: str, setting: str) -> str:
+        return self._digest(item_key + setting)
+
     def _digest(self, text: str) -> str:
-        return hmac.digest(self.salt.encode(), text.encode(), "sha256")[:_DIGEST_BYTES].hex()
+        digest = hmac.digest(self.salt.encode(), text.encode(), "sha256")
+        return digest[:_DIGEST_BYTES].hex()
 
     def _slow_digest(self, text: str) -> str:
         salt = self.salt.encode()
         return hashlib.pbkdf2_hmac("sha256", text.encode(), salt, ITERATIONS, _DIGEST_BYTES).hex()
+
+
+def _values_as_json(item_settings: ItemSettings) -> dict[tuple[Item, str], list[str]]:
+    """Returns the values of each setting of each item. An item that is listed twice has two."""
+    values: dict[tuple[Item, str], list[str]] = defaultdict(list)
+    for item, settings in item_settings:
+        values.setdefault((item, WHOLE_ITEM), [])  # An item may have no settings.
+        for setting, value in settings.items():
+            text = json.dumps(value, sort_keys=True, default=_plain)
+            values[item, setting].append(text)
+    return values
 
 
 def _plain(value: Any) -> object:
@@ -135,46 +165,3 @@ def _plain(value: Any) -> object:
         return value.SerializeToString(deterministic=True).hex()
     is_repeated_field = isinstance(value, Sequence) and not isinstance(value, bytes | bytearray)
     return list(value) if is_repeated_field else repr(value)
-
-
-def _settings(data: bytes, content: Definitions | ImportPlan) -> Iterator[tuple[Item, Settings]]:
-    """Yields each item as the planner names it, with its settings as `Kind.limited` names them."""
-    if isinstance(content, ImportPlan):
-        yield from _imported_settings(content)
-        # The plan hashes a plain password with a new salt each time.
-        for user in DefinitionsFile(data, None).items("users"):
-            given = [user.fields.get(name) for name in ("password", "password_hash")]
-            yield Item("user", "", user.get("name", str)), {"password": given}
-        return
-    for section, definitions in content.sections.items():
-        for item, value in definitions.items():
-            if section is s.USERS:
-                yield item, optional(disabled=value.is_disabled, password=value.password)
-            elif section in s.RESOURCES:
-                yield item, stated_settings(value)
-            elif section is s.BINDINGS:
-                yield item, binding_settings(value)
-            else:
-                yield item, message_settings(value)
-
-
-def _imported_settings(plan: ImportPlan) -> Iterator[tuple[Item, Settings]]:
-    for name, change in plan.virtual_hosts.items():
-        yield Item("virtual host", "", name), message_settings(change.host)
-    for planned in plan.policies:
-        yield Item(*planned.item), message_settings(planned.policy)
-    for item, policy in plan.own_policies.items():
-        yield Item(*item), message_settings(policy)
-        if size := policy.settings.retention_bytes:  # A stream stores it under another name.
-            yield Item(*item), {"settings.length_bytes_max": size}
-        if name := policy.settings.alternate_exchange:
-            yield Item(*item), {"config.default_alternate_exchange": name}
-    for exchange in plan.exchanges:
-        yield Item(*exchange.item), message_settings(ExchangeInfo(config=exchange.config))
-    for queue in plan.queues:
-        yield Item(*queue.item), declared_settings(queue.config)
-    for item, binding in plan.bindings:
-        yield Item(*item), binding_settings(binding) | {_WHOLE: binding}  # They can share an item.
-    for permission in plan.permissions.values():
-        for entry in permission.entries:
-            yield permission_item(entry), message_settings(entry)
