@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from node.api.admin.trace import search, service, tracer
+from node.api.admin.trace import letter_search, service, tracer
 from node.partition.queues import queue
 from quorumq import OriginKind, RecordPresence, TraceState
 from quorumq.errors import InvalidRequest, NotFound
@@ -257,7 +257,7 @@ async def test_an_unreadable_dead_letter_topic_is_never_reported_as_success(s):
     await s.send(b"b")
     await s.give_up(["second"])
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(search, "LETTER_BYTES_MAX", 1)
+        patch.setattr(letter_search, "LETTER_BYTES_MAX", 1)
         cut = await s.trace(1)
         assert cut.is_partial
         assert states(cut) == [(1, TraceState.DEAD_LETTERED)]

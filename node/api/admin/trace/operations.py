@@ -12,8 +12,10 @@ from cluster.api import NotLeader
 from cluster.interfaces import CorruptEntry, CorruptRow
 from cluster.worker_names import name_workers
 from node.api.admin.scans import STEP_S, ask_briefly
+from node.api.admin.trace.copy_search import find_copy
 from node.api.admin.trace.inspection import Inspection
-from node.api.admin.trace.search import find_copy, find_letter, search
+from node.api.admin.trace.letter_search import find_letter
+from node.api.admin.trace.search import search
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.delivery.queue.leader.leader_link import FindQueue
