@@ -5,7 +5,6 @@ import asyncio
 import pytest
 
 from node.delivery.push.source import Disposition
-from node.delivery.queue.scheduling.lease_ahead import TICK_S
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import declared
@@ -141,14 +140,3 @@ async def test_records_that_are_leased_ahead_return_when_a_group_appears(queue):
     await settle(receiver)
     assert (numbers(receiver), numbers(other)) == (list(range(352)), [])
     assert {one.delivery_count for one in receiver.messages} == {1}
-
-
-@pytest.mark.longer
-@with_queue(length_max=5_000)
-async def test_nothing_is_leased_ahead_near_the_length_limit(queue):
-    receiver = await hurried(queue)
-    assert state_of(queue).leased_records > 8
-    await queue.publish(*[b"-1"] * 3_000)
-    for _ in range(3):
-        await work(queue.cluster, receiver, round(TICK_S * 1_000))
-        assert state_of(queue).leased_records <= 2

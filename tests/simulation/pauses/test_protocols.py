@@ -31,7 +31,8 @@ async def open_link(cluster, protocol, node_id, name):
 
 async def set_policy(cluster, **settings):
     async with connect(cluster, 3) as operator:
-        await operator.policies.set_policy("incident", ".*", **settings)
+        # An SQS queue has a retention, which continues during a pause.
+        await operator.policies.set_policy("incident", ".*", allow_data_loss=True, **settings)
 
 
 @pytest.mark.parametrize("protocol", tiered(LINKS, quick=2, longer=len(LINKS)))
