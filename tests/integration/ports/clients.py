@@ -303,7 +303,7 @@ class Kafka(TopicClient):
 
     async def _send(self) -> None:
         outcome = await kafka.produce(self._client, kafka.batch_of(b"job"), topic=self.name)
-        if outcome in ("closed", "NOT_LEADER_OR_FOLLOWER"):
+        if outcome in ("closed", "NOT_LEADER_OR_FOLLOWER", "REQUEST_TIMED_OUT"):
             raise Retried(outcome)
         assert isinstance(outcome, int), outcome
 
