@@ -32,11 +32,22 @@ async def until_readiness_is(node, wanted):
     await until(has_status)
 
 
+async def keep_sending(client):
+    while True:
+        await client.send()
+        await asyncio.sleep(0.05)
+
+
 async def send_until_sent_away(client):
+    """The write that is in flight when its leader changes can first fail with an unknown outcome,
+    which each protocol reports in its own way."""
     with suppress(Retried):
-        while True:
-            await client.send()
-            await asyncio.sleep(0.05)
+        try:
+            await keep_sending(client)
+        except (Retried, TimeoutError):
+            raise
+        except Exception:
+            await keep_sending(client)
 
 
 @pytest.mark.parametrize("workers", [1, pytest.param(2, marks=pytest.mark.exhaustive)])
