@@ -26,7 +26,7 @@ from node.v1.routing_pb2 import TopologyVersion
 
 _APPLY = peer_method("queue.apply_pauses", TopologyVersion, Empty)
 _SPREAD_S = 3.0  # A node that takes longer to get the catalog is not in contact with the cluster.
-_UNRESTRICTED_MAX = 200_000
+_UNRESTRICTED_MAX = 10_000
 
 
 class QueuePauses:

@@ -56,6 +56,13 @@ def test_a_large_group_is_saved_loaded_and_expired_in_steps(monkeypatch):
     encoded = count_by_turn(monkeypatch, EpochMember, "_details")
     loaded = count_by_turn(monkeypatch, ConsumerGroupMachine, "adopt")
     removed = count_by_turn(monkeypatch, ConsumerGroupMachine, "remove")
+    has_begun_loading, adopt = asyncio.Event(), ConsumerGroupMachine.adopt
+
+    def adopt_and_tell(*arguments):
+        has_begun_loading.set()
+        return adopt(*arguments)
+
+    monkeypatch.setattr(ConsumerGroupMachine, "adopt", adopt_and_tell)
 
     async def scenario(cluster):
         await filled_topic(cluster)
@@ -72,8 +79,8 @@ def test_a_large_group_is_saved_loaded_and_expired_in_steps(monkeypatch):
         # The request that begins the load gives up, and the others must share one new attempt.
         abandoned = asyncio.create_task(persistently(observer, observer.describe))
         term = await api_of(cluster).groups._coordinator.term_of("billing")
-        while not loaded:  # noqa: ASYNC110
-            await asyncio.sleep(0)
+        await has_begun_loading.wait()
+        assert sum(loaded) < MEMBERS
         abandoned.cancel()
         description = observer.api.describe_epochs(
             "billing", ConsumerGroupMachine, observer.context()

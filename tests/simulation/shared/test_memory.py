@@ -8,7 +8,7 @@ from types import FunctionType, ModuleType
 import pytest
 
 from node.api.mqtt.client import MqttClient
-from node.delivery.queue import settings_in_force
+from node.delivery.queue import pauses, settings_in_force
 from node.delivery.queue.leader.dispatcher import Dispatcher
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.log.produce import batcher_table
@@ -41,6 +41,7 @@ def small_caches(monkeypatch):
     monkeypatch.setattr(router, "CACHED_ITEMS_MAX", 12)
     monkeypatch.setattr(entry_adding, "_WRITERS_MAX", 2)
     monkeypatch.setattr(settings_in_force, "_CACHED_MAX", 2)
+    monkeypatch.setattr(pauses, "_UNRESTRICTED_MAX", 2)
 
 
 @pytest.fixture
