@@ -99,7 +99,7 @@ def test_the_folders_of_a_package_do_not_import_each_other_in_a_circle() -> None
 
     graph = {}
     for source in product_sources():
-        if within(source.module, layers.LAYERS[4:9]):
+        if within(source.module, layers.LAYERS[5:10]):
             own = folder(source.module)
             graph.setdefault(own, set()).update({folder(n) for _, n in source.imports} - {own})
     assert circle_in(graph) == []

@@ -15,16 +15,16 @@ from node.cli.definitions.display import (
     print_changes,
     print_losses,
 )
-from node.cli.definitions.document import dump
-from node.cli.definitions.state import ClusterState
 from node.cli.framework import failures, option
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.namespaces import given_namespace
 from node.cli.framework.session import ask, change, confirm, current_output, run, yes_option
-from node.protocols.definitions.planner import Accepted
+from node.definitions.parse.document import dump
+from node.definitions.plan.planner import Accepted
+from node.definitions.plan.state import ClusterState
 
 if TYPE_CHECKING:
-    from node.cli.definitions.source import DefinitionsSource, Outcome
+    from node.definitions.source import DefinitionsSource, Outcome
 
 _REPEAT = "a part may have been applied, and repeating the command completes it"
 _file_argument = click.argument("file", type=click.File("rb"))
@@ -113,7 +113,7 @@ def apply(
 
 def _read(file: BinaryIO, *, prunes: bool) -> DefinitionsSource:
     # This module is slow to import, and an export does not need it.
-    from node.cli.definitions.source import DefinitionsSource
+    from node.definitions.source import DefinitionsSource
 
     return DefinitionsSource.read(file, prunes=prunes)
 

@@ -24,11 +24,11 @@ from node.cli.definitions.display import (
     omissions,
     summary,
 )
-from node.cli.definitions.document import dump
-from node.cli.definitions.source import DefinitionsSource, Outcome
-from node.cli.definitions.state import ClusterState
 from node.cli.framework.failures import CommandFailed
-from node.protocols.definitions.planner import Accepted
+from node.definitions.parse.document import dump
+from node.definitions.plan.planner import Accepted
+from node.definitions.plan.state import ClusterState
+from node.definitions.source import DefinitionsSource, Outcome
 from node.protocols.http.definitions import CPU_S_MAX, MEMORY_BYTES_MAX, framed, read_frame
 from node.protocols.http.rabbitmq.local_client import ServiceClient
 from node.v1.definitions_jobs_pb2 import DefinitionsJob, FromJob, ToJob

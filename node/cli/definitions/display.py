@@ -10,13 +10,13 @@ from collections.abc import Iterator
 from typing import Any
 
 from node.base.rpc.readable_names import readable
-from node.cli.definitions import sections as s
-from node.cli.definitions.state import ClusterState
 from node.cli.framework import failures
 from node.cli.framework.impacts import warn_of_losses
 from node.cli.framework.output import Output, shown
-from node.protocols.definitions.planner import Change, Item, Planner
-from node.protocols.definitions.settings import flat
+from node.definitions.parse import sections as s
+from node.definitions.plan.planner import Change, Item, Planner
+from node.definitions.plan.settings import flat
+from node.definitions.plan.state import ClusterState
 
 LATE_LOSS = "finds no messages now, but deletes any that arrive meanwhile"
 

@@ -268,7 +268,7 @@ async def _find_existing(candidates: list[str], exists: _Exists, client: Client)
 
 async def _has_namespace(client: Client, namespace: str) -> bool:
     # This module is slow to import, and most names do not need it.
-    from node.protocols.definitions.virtual_hosts import list_hosts
+    from node.definitions.plan.virtual_hosts import list_hosts
 
     return namespace == "default" or bool(await list_hosts(client.admin, namespace))
 

@@ -11,7 +11,7 @@ from node.api.auth.imported_hashes import SALT_BYTES, SaltedHash
 from node.api.auth.messages import PASSWORD_BYTES_MAX, PASSWORD_BYTES_MIN, check_user_name
 from node.base.config.standalone import DEFAULT_PASSWORD, DEFAULT_USER
 from node.base.rpc.errors import RequestRefused
-from node.protocols.definitions.users import User, UserKind, list_users
+from node.definitions.plan.users import User, UserKind, list_users
 from quorumq import methods
 from quorumq.secret_files import read_secret
 from quorumq.security import Security

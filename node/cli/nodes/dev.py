@@ -46,7 +46,7 @@ from node.local_node import LocalNode, NodeEnded, failover_url, free_ports, is_f
 from quorumq.errors import QuorumqError
 
 if TYPE_CHECKING:
-    from node.cli.definitions.source import DefinitionsSource
+    from node.definitions.source import DefinitionsSource
 
 _READY_TIMEOUT_S = 120.0
 _POLL_INTERVAL_S = 0.2
@@ -171,7 +171,7 @@ def command(
         features |= dict.fromkeys(PROTOCOL_FLAGS, True)
     source = None
     if definitions is not None:
-        from node.cli.definitions.source import DefinitionsSource  # It imports most of the broker.
+        from node.definitions.source import DefinitionsSource  # It imports most of the broker.
 
         source = DefinitionsSource.read(definitions)
     try:

@@ -24,19 +24,19 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from node.base.startup import using_folder
-from node.cli.definitions import sections as s
 from node.cli.definitions.display import changed_settings, label
-from node.cli.definitions.file import Definitions
-from node.cli.definitions.fingerprints import Fingerprints
-from node.cli.definitions.source import DefinitionsSource, Outcome
-from node.cli.definitions.state import ClusterState
 from node.cli.framework import failures
+from node.definitions.parse import sections as s
+from node.definitions.parse.file import Definitions
+from node.definitions.plan.planner import Change, Item, Planner, Selection, everything
+from node.definitions.plan.state import ClusterState
+from node.definitions.plan.users import list_users
+from node.definitions.rabbitmq.applying import permission_item
+from node.definitions.rabbitmq.definitions import FILE_BYTES_MAX
+from node.definitions.rabbitmq.plan import ImportPlan
+from node.definitions.source import DefinitionsSource, Outcome
+from node.definitions.standalone.fingerprints import Fingerprints
 from node.protocols.amqp.vhosts import vhost_of
-from node.protocols.definitions.planner import Change, Item, Planner, Selection, everything
-from node.protocols.definitions.users import list_users
-from node.protocols.rabbitmq_import.applying import permission_item
-from node.protocols.rabbitmq_import.definitions import FILE_BYTES_MAX
-from node.protocols.rabbitmq_import.plan import ImportPlan
 from node.store.storage import standalone
 from quorumq import Client, QuorumqError
 

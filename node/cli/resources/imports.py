@@ -13,15 +13,12 @@ from node.cli.framework import failures, option
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.output import Output, shown, table
 from node.cli.framework.session import confirm, current_output, run, yes_option
-from node.protocols.definitions.planner import Item
-from node.protocols.rabbitmq_import.applying import TopologyImporter
-from node.protocols.rabbitmq_import.definitions import (
-    FILE_BYTES_MAX,
-    DefinitionsFile,
-    InvalidDefinitions,
-)
-from node.protocols.rabbitmq_import.plan import ImportPlan
-from node.protocols.rabbitmq_import.report import ImportFinding, ImportItem, ImportReport
+from node.definitions.plan.planner import Item
+from node.definitions.rabbitmq.applying import TopologyImporter
+from node.definitions.rabbitmq.definitions import FILE_BYTES_MAX, DefinitionsFile
+from node.definitions.rabbitmq.plan import ImportPlan
+from node.definitions.rabbitmq.report import ImportFinding, ImportItem, ImportReport
+from node.protocols.rabbitmq_json.items import InvalidDefinitions
 from quorumq.v1.policies_pb2 import PolicyImpact
 
 _NAMES_SHOWN = 10

@@ -9,7 +9,6 @@ from typing import Any
 import click
 
 from node.cli.completion import complete_exchange, complete_topic
-from node.cli.definitions.contents import contents
 from node.cli.framework import failures, numbers, option
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.impacts import (
@@ -22,6 +21,7 @@ from node.cli.framework.listings import limit_option, limited
 from node.cli.framework.namespaces import listed_namespace_option, namespace_option
 from node.cli.framework.output import as_dict
 from node.cli.framework.session import change, current_output, options, run, yes_option
+from node.definitions.plan.contents import contents
 from node.messaging.mqtt.mappings.names import SUBSCRIPTION as MAPPING_SUBSCRIPTION
 from node.v1.provisioning_pb2 import Resource
 from quorumq import Client, methods

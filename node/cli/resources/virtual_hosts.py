@@ -7,8 +7,8 @@ import click
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.output import as_dict
 from node.cli.framework.session import current_output, run
+from node.definitions.plan.virtual_hosts import list_hosts
 from node.protocols.amqp.vhosts import vhost_of
-from node.protocols.definitions.virtual_hosts import list_hosts
 
 _COLUMNS = (
     ("name", "name"),

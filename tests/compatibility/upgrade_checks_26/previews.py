@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from typing import Any
 
-from node.cli.definitions.source import DefinitionsSource
+from node.definitions.source import DefinitionsSource
 from node.local_cluster import LocalCluster
 from quorumq import Client, connect
 

@@ -13,7 +13,7 @@ import pytest_asyncio
 from confluent_kafka import Consumer, TopicPartition
 from playwright.async_api import expect
 
-from node.cli.definitions.source import DefinitionsSource
+from node.definitions.source import DefinitionsSource
 from tests.integration.command import quorumq
 from tests.operations.console.driver import PROXY_HOST
 from tests.operations.nginx import nginx

@@ -12,7 +12,7 @@ import pytest
 from confluent_kafka import Consumer, ShareConsumer, TopicPartition
 from playwright.async_api import expect
 
-from node.cli.definitions.source import DefinitionsSource
+from node.definitions.source import DefinitionsSource
 from node.store.metadata.topics.names import escape
 from tests.real_nodes import cluster_fixture
 

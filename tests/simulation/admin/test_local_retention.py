@@ -6,8 +6,8 @@ from random import Random
 import pytest
 
 from node.cli.resources.topics import _print_partitions
-from node.protocols.rabbitmq_import.definitions import Definition
-from node.protocols.rabbitmq_import.policy_json import policy_item, policy_of
+from node.protocols.rabbitmq_json.items import Definition
+from node.protocols.rabbitmq_json.policy_json import policy_item, policy_of
 from quorumq import errors
 from quorumq.v1 import policies_pb2
 from tests.conformance.delivery_backends import with_client

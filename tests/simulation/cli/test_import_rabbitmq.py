@@ -9,12 +9,12 @@ import pytest
 
 from node.cli.framework.output import Output
 from node.cli.resources.imports import print_report
+from node.definitions.rabbitmq import applying
+from node.definitions.rabbitmq.definitions import DefinitionsFile
+from node.definitions.rabbitmq.plan import ImportPlan
+from node.definitions.rabbitmq.report import ImportReport
 from node.messaging.policies import service
 from node.protocols.amqp import methods as m
-from node.protocols.rabbitmq_import import applying
-from node.protocols.rabbitmq_import.definitions import DefinitionsFile
-from node.protocols.rabbitmq_import.plan import ImportPlan
-from node.protocols.rabbitmq_import.report import ImportReport
 from node.store.metadata.topics.model import TOPICS_MAX
 from quorumq.v1 import queues_pb2 as pb
 from tests.conformance.delivery_backends import ClusterBackend

@@ -8,9 +8,9 @@ from pathlib import Path
 import quorumq
 from node.api.auth.options import AuthMode, SecurityOptions
 from node.cli.definitions.display import label
-from node.cli.definitions.document import dump
-from node.cli.definitions.source import DefinitionsSource
-from node.cli.definitions.state import ClusterState
+from node.definitions.parse.document import dump
+from node.definitions.plan.state import ClusterState
+from node.definitions.source import DefinitionsSource
 from quorumq.testing.in_process import InProcessChannel
 from tests.simulation.harness import ROOT_TOKEN
 from tests.simulation.loop import run_simulation

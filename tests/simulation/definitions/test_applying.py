@@ -6,10 +6,10 @@ import os
 
 import pytest
 
-from node.cli.definitions.sections import SECTIONS
-from node.cli.definitions.source import DefinitionsSource
+from node.api.provisioning.acl_order import AclStep
 from node.cli.framework.failures import CommandFailed
-from node.protocols.definitions.acl_order import AclStep
+from node.definitions.parse.sections import SECTIONS
+from node.definitions.source import DefinitionsSource
 from quorumq.errors import PermissionDenied
 from tests.simulation.definitions.harness import PASSWORD, SHOP, as_root
 from tests.simulation.harness import ROOT_TOKEN

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from node.cli.definitions import trial
+from node.definitions.preview import trial
 from node.messaging.mqtt.mappings.service import FILTERS_PER_TARGET_MAX
 from tests.simulation.definitions.harness import SHOP, as_root
 

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from node.cli.definitions.source import DefinitionsSource
-from node.protocols.definitions.planner import Accepted
+from node.definitions.plan.planner import Accepted
+from node.definitions.source import DefinitionsSource
 from tests.simulation.definitions.harness import as_root
 from tests.simulation.previews.site import import_file
 

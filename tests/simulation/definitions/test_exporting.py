@@ -11,9 +11,9 @@ import yaml
 
 from node.cli.backup.errors import BackupFailed
 from node.cli.definitions.display import omission_comments
-from node.cli.definitions.document import dump
-from node.cli.definitions.state import ClusterState
-from node.protocols.definitions.planner import Item
+from node.definitions.parse.document import dump
+from node.definitions.plan.planner import Item
+from node.definitions.plan.state import ClusterState
 from quorumq.errors import AlreadyExists, NotFound
 from tests.deployments import model, vocabulary
 from tests.deployments.choices import Repertoire

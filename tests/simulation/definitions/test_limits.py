@@ -5,8 +5,8 @@ from contextlib import contextmanager
 
 import pytest
 
-from node.cli.definitions import trial
-from node.cli.definitions.source import DefinitionsSource
+from node.definitions.preview import trial
+from node.definitions.source import DefinitionsSource
 from tests.simulation.definitions.harness import as_root
 
 pytestmark = pytest.mark.longer

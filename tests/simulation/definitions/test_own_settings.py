@@ -7,8 +7,8 @@ import pytest
 
 from node.base.rpc.provisioning_methods import PUT_RESOURCE
 from node.cli.definitions import command
-from node.cli.definitions.source import DefinitionsSource
 from node.cli.framework.failures import CommandFailed
+from node.definitions.source import DefinitionsSource
 from quorumq.errors import FailedPrecondition
 from tests.simulation.definitions.harness import as_root
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from node.cli.definitions.source import DefinitionsSource
 from node.cli.framework.failures import CommandFailed
+from node.definitions.source import DefinitionsSource
 from tests.simulation.definitions.harness import Operator, as_root
 from tests.simulation.mirrors.harness import two_sites
 

@@ -17,9 +17,9 @@ from node.base.background.timing import poll_until
 from node.base.encryption.keys import Key, Keyring
 from node.base.node_warnings import NodeWarnings
 from node.base.rpc.provisioning_methods import COMPARE_PASSWORD
-from node.cli.definitions.kinds import ResourceKind
 from node.cli.framework.failures import CommandFailed
 from node.cli.nodes import start_definitions
+from node.definitions.plan.kinds import ResourceKind
 from node.server.set_up import SetUpParts
 from node.store.storage.data_key import DataKey
 from node.v1.provisioning_pb2 import ComparePasswordRequest

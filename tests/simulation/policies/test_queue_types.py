@@ -6,8 +6,8 @@ import pytest
 
 from node.messaging.policies.service import PolicyService
 from node.protocols.amqp import methods as m
-from node.protocols.rabbitmq_import.definitions import Definition
-from node.protocols.rabbitmq_import.policy_json import policy_item, policy_of
+from node.protocols.rabbitmq_json.items import Definition
+from node.protocols.rabbitmq_json.policy_json import policy_item, policy_of
 from node.store.metadata.policies.matching import stored_policy
 from quorumq.v1 import policies_pb2 as pb
 from quorumq.v1.queues_pb2 import DEAD_LETTER_STRATEGY_AT_LEAST_ONCE

@@ -5,13 +5,14 @@ import json
 from contextlib import suppress
 from dataclasses import replace
 
-from node.cli.definitions.sections import POLICIES
-from node.cli.definitions.source import DefinitionsSource
-from node.protocols.rabbitmq_import.applying import TopologyImporter
-from node.protocols.rabbitmq_import.definitions import Definition, DefinitionsFile
-from node.protocols.rabbitmq_import.plan import ImportPlan
-from node.protocols.rabbitmq_import.policy_json import policy_of
-from node.protocols.rabbitmq_import.report import ImportReport
+from node.definitions.parse.sections import POLICIES
+from node.definitions.rabbitmq.applying import TopologyImporter
+from node.definitions.rabbitmq.definitions import DefinitionsFile
+from node.definitions.rabbitmq.plan import ImportPlan
+from node.definitions.rabbitmq.report import ImportReport
+from node.definitions.source import DefinitionsSource
+from node.protocols.rabbitmq_json.items import Definition
+from node.protocols.rabbitmq_json.policy_json import policy_of
 from quorumq import methods
 from quorumq.errors import QuorumqError
 from quorumq.v1.policies_pb2 import PreviewRemovalRequest

@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from node.base.impact_text import described_loss
-from node.cli.definitions.source import DefinitionsSource
+from node.definitions.preview import ordering
+from node.definitions.source import DefinitionsSource
 from node.messaging.policies import destinations, losses
-from node.protocols.definitions import ordering
 from quorumq.v1 import queues_pb2 as pb
 from tests.conformance.delivery_backends import with_client
 from tests.simulation.amqp.harness import with_amqp

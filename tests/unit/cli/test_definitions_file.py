@@ -5,12 +5,12 @@ from pathlib import Path
 
 import pytest
 
-from node.cli.definitions import sections
-from node.cli.definitions.document import dump, parse
-from node.cli.definitions.file import Definitions
-from node.cli.definitions.source import DefinitionsSource
 from node.cli.framework.failures import CommandFailed
-from node.protocols.rabbitmq_import.definitions import InvalidDefinitions
+from node.definitions.parse import sections
+from node.definitions.parse.document import dump, parse
+from node.definitions.parse.file import Definitions
+from node.definitions.source import DefinitionsSource
+from node.protocols.rabbitmq_json.items import InvalidDefinitions
 from node.store.metadata import kinds
 
 

@@ -8,11 +8,11 @@ from node.api.auth.messages import acl_rules
 from node.api.auth.permissions import Action
 from node.api.auth.rule_index import RuleIndex
 from node.api.names import escape
+from node.api.provisioning.acl_order import covers
 from node.base.rpc.errors import RequestRefused
 from node.cli.framework.given_names import acl_pattern
-from node.protocols.definitions.acl_order import covers
 from node.protocols.kafka.admin.acl_bindings import binding_of
-from node.protocols.rabbitmq_import.access import expressions_of, translate_permission
+from node.protocols.rabbitmq_json.access import expressions_of, translate_permission
 from quorumq.v1.security_pb2 import ACL_ACTION_CONSUME, AclEntry
 
 PREFIXES = ("mail", "mail.", "mail.3A", "mail.2E", "mail.eu", "mail.eu.")

@@ -5,7 +5,7 @@ import pytest
 
 from node.cli.framework.failures import CommandFailed
 from node.cli.resources import imports
-from node.protocols.rabbitmq_import.report import ImportItem
+from node.definitions.rabbitmq.report import ImportItem
 
 
 def test_an_import_is_refused_if_its_loss_changes_during_the_question(monkeypatch):

@@ -9,11 +9,12 @@ from click.testing import CliRunner
 
 from node.cli.framework.failures import USAGE, CommandFailed
 from node.cli.resources import imports
-from node.protocols.rabbitmq_import.access import patterns_of
-from node.protocols.rabbitmq_import.definitions import DefinitionsFile, InvalidDefinitions
-from node.protocols.rabbitmq_import.plan import ImportPlan
-from node.protocols.rabbitmq_import.policy_json import policy_item
-from node.protocols.rabbitmq_import.report import ImportReport
+from node.definitions.rabbitmq.definitions import DefinitionsFile
+from node.definitions.rabbitmq.plan import ImportPlan
+from node.definitions.rabbitmq.report import ImportReport
+from node.protocols.rabbitmq_json.access import patterns_of
+from node.protocols.rabbitmq_json.items import InvalidDefinitions
+from node.protocols.rabbitmq_json.policy_json import policy_item
 from quorumq.security import ACTIONS
 from quorumq.v1.policies_pb2 import PolicySettings
 

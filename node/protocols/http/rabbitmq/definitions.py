@@ -6,6 +6,10 @@ import json
 
 from node.api.exchanges import sns_bindings
 from node.base.rpc.errors import RequestRefused
+from node.definitions.rabbitmq.applying import TopologyImporter
+from node.definitions.rabbitmq.definitions import DefinitionsFile
+from node.definitions.rabbitmq.plan import ImportPlan
+from node.definitions.rabbitmq.report import ImportReport
 from node.protocols.amqp.arguments import declared_arguments
 from node.protocols.amqp.handshake import RABBITMQ_VERSION
 from node.protocols.amqp.vhosts import vhost_of
@@ -29,14 +33,8 @@ from node.protocols.http.rabbitmq.vhosts import (
     limit_items,
     metadata_of,
 )
-from node.protocols.rabbitmq_import.applying import TopologyImporter
-from node.protocols.rabbitmq_import.definitions import (
-    DefinitionsFile,
-    InvalidDefinitions,
-)
-from node.protocols.rabbitmq_import.plan import ImportPlan
-from node.protocols.rabbitmq_import.policy_json import policy_item
-from node.protocols.rabbitmq_import.report import ImportReport
+from node.protocols.rabbitmq_json.items import InvalidDefinitions
+from node.protocols.rabbitmq_json.policy_json import policy_item
 from node.v1.virtual_hosts_pb2 import VirtualHost
 from quorumq.errors import QuorumqError
 from quorumq.v1.policies_pb2 import Policy

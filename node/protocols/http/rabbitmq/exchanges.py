@@ -17,8 +17,8 @@ from node.protocols.http.exchange import JsonReply
 from node.protocols.http.json_input import JsonObject
 from node.protocols.http.rabbitmq import listing
 from node.protocols.http.rabbitmq.call import ManagementCall, no_content
-from node.protocols.rabbitmq_import.definitions import PREDECLARED
-from node.protocols.rabbitmq_import.policy_json import effective_definition
+from node.protocols.rabbitmq_json.items import PREDECLARED
+from node.protocols.rabbitmq_json.policy_json import effective_definition
 from quorumq.v1 import routing_pb2 as pb
 
 

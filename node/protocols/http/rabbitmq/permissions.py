@@ -9,15 +9,15 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from node.api.admin.security import ALL_TOPICS
+from node.api.provisioning.acl_order import includes
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.protocols.amqp.vhosts import vhost_of
-from node.protocols.definitions.acl_order import includes
 from node.protocols.http.exchange import JsonReply
 from node.protocols.http.json_input import JsonObject
 from node.protocols.http.rabbitmq import listing, users, vhosts
 from node.protocols.http.rabbitmq.call import ManagementCall, missing, no_content
 from node.protocols.http.rabbitmq.users import Account
-from node.protocols.rabbitmq_import.access import (
+from node.protocols.rabbitmq_json.access import (
     RIGHTS,
     TranslatedPermission,
     expressions_of,

@@ -20,8 +20,8 @@ from node.protocols.http.json_input import JsonObject
 from node.protocols.http.rabbitmq import listing
 from node.protocols.http.rabbitmq.call import Handler, ManagementCall, missing, no_content
 from node.protocols.http.rabbitmq.exchanges import all_exchanges
-from node.protocols.rabbitmq_import import policy_json
-from node.protocols.rabbitmq_import.definitions import Definition, InvalidDefinitions
+from node.protocols.rabbitmq_json import policy_json
+from node.protocols.rabbitmq_json.items import Definition, InvalidDefinitions
 from quorumq.v1 import policies_pb2 as pb
 from quorumq.v1.queues_pb2 import QueueInfo
 from quorumq.v1.routing_pb2 import ExchangeInfo

@@ -30,7 +30,7 @@ from node.protocols.http.rabbitmq import listing
 from node.protocols.http.rabbitmq.call import ITEM_BYTES, ManagementCall, no_content
 from node.protocols.http.rabbitmq.connections import consumer_items
 from node.protocols.http.request_parts import TIMEOUT_HEADER
-from node.protocols.rabbitmq_import.policy_json import effective_definition, own_policy_identity
+from node.protocols.rabbitmq_json.policy_json import effective_definition, own_policy_identity
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.policies_pb2 import Policy
 

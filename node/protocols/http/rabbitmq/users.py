@@ -12,10 +12,12 @@ from typing import NamedTuple
 
 from node.api.admin.security import ALL_TOPICS
 from node.api.auth.messages import PASSWORD_BYTES_MAX, PASSWORD_BYTES_MIN
+from node.api.provisioning.acl_order import includes
 from node.base.rpc.errors import RequestRefused, bad_request, ignoring
+from node.definitions.plan.acls import replace_acls
+from node.definitions.plan.planner import Item, Planner
+from node.definitions.rabbitmq.report import ImportItem, ImportReport
 from node.protocols.amqp.vhosts import vhost_of
-from node.protocols.definitions.acl_order import includes, replace_acls
-from node.protocols.definitions.planner import Item, Planner
 from node.protocols.http.exchange import JsonReply
 from node.protocols.http.json_input import JsonObject
 from node.protocols.http.rabbitmq import listing
@@ -27,9 +29,8 @@ from node.protocols.http.rabbitmq.call import (
     tags_of,
 )
 from node.protocols.http.rabbitmq.local_client import LocalClient
-from node.protocols.rabbitmq_import.access import password_hash_of
-from node.protocols.rabbitmq_import.definitions import Definition
-from node.protocols.rabbitmq_import.report import ImportItem, ImportReport
+from node.protocols.rabbitmq_json.access import password_hash_of
+from node.protocols.rabbitmq_json.items import Definition
 from node.v1.provisioning_pb2 import ComparePasswordRequest
 from quorumq.errors import QuorumqError
 from quorumq.v1 import security_pb2 as pb

@@ -12,13 +12,14 @@ from urllib.parse import quote, urlsplit
 from node.api.mirrors.queue_sink import own_context
 from node.api.mirrors.sources import SourceError
 from node.base.rpc.errors import bad_request
+from node.definitions.rabbitmq.applying import TopologyImporter
+from node.definitions.rabbitmq.definitions import DefinitionsFile
+from node.definitions.rabbitmq.plan import ImportPlan
+from node.definitions.rabbitmq.report import ImportReport
 from node.protocols.amqp.options import MESSAGE_BYTES_MAX
 from node.protocols.amqp.vhosts import vhost_of
 from node.protocols.http.rabbitmq.local_client import LocalClient
-from node.protocols.rabbitmq_import.applying import TopologyImporter
-from node.protocols.rabbitmq_import.definitions import DefinitionsFile, InvalidDefinitions
-from node.protocols.rabbitmq_import.plan import ImportPlan
-from node.protocols.rabbitmq_import.report import ImportReport
+from node.protocols.rabbitmq_json.items import InvalidDefinitions
 from node.protocols.sources.drains.model import SourceBroker, SourceQueue
 from node.protocols.sources.drains.transport import HttpAnswer, http_request, http_session
 from quorumq.errors import QuorumqError

@@ -4,7 +4,7 @@ import asyncio
 import json
 from contextlib import suppress
 
-from node.cli.definitions.source import DefinitionsSource
+from node.definitions.source import DefinitionsSource
 
 _NAMESPACE = "managed"
 _KEPT = "defined-always"

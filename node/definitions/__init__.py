@@ -1,0 +1,1 @@
+"""Makes a cluster match a definitions file: parse, plan, preview, apply."""

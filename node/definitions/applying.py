@@ -1,0 +1,239 @@
+"""Passes the sections of a file to the planner, in an order that is safe to interrupt.
+
+The planner (plan/planner.py) compares each definition with the cluster's, and makes the
+change or, in a dry run, only records it. An `Item` is a definition's kind, namespace and name.
+Each section has a *kind* object, which compares, changes and removes its definitions. To *prune* is
+to remove what the cluster has and the file lacks.
+
+Rights come first, so that a new queue is never open to a right that the file takes away. Changes
+of settings may be postponed until the bindings exist; see node/definitions/preview/ordering.py.
+Removals follow only if all else has succeeded, and deny entries go after what they protect.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Iterator
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+from node.api.exchanges import sns_bindings
+from node.api.provisioning.rules import key_of
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.fan_out import for_each
+from node.definitions.parse import sections as s
+from node.definitions.parse.file import Definitions, names_of, parents_of, topic_item
+from node.definitions.plan import kinds
+from node.definitions.plan.acls import replace_acls
+from node.definitions.plan.planner import Conflict, Item, Planner
+from node.definitions.plan.pruning import Removals
+from node.definitions.plan.state import ClusterState, is_predeclared
+from node.definitions.plan.topology import BindingKind, ExchangeKind, ends_of, lifting_conflict
+from node.definitions.plan.virtual_hosts import VirtualHostKind, lowers_queue_limit
+from node.definitions.preview.ordering import schedule_changes
+from node.messaging.routing.arguments import check_match_mode, stored_arguments
+from node.messaging.routing.hashing import check_weight
+from node.store.metadata.routing.model import PREDECLARED
+from quorumq import Client
+from quorumq.v1 import routing_pb2
+
+# A definition is removed before those that it depends on.
+_REMOVAL_ORDER = (
+    *(s.SCHEDULES, s.MAPPINGS, s.BINDINGS, s.SUBSCRIPTIONS, s.QUEUES, s.TOPICS, s.EXCHANGES),
+    *(s.VIRTUAL_HOSTS, s.QUOTAS, s.USERS),
+)
+
+
+@dataclass(eq=False, repr=False)
+class FileRun:
+    """Compares or applies a file once. The planner collects the results."""
+
+    client: Client
+    file: Definitions
+    planner: Planner
+    prunes: bool
+    # The changes that the user has confirmed after a dry run. If they are given, nothing else is
+    # pruned, such as a queue that is newer than the confirmation.
+    confirmed: Collection[Item] | None = None
+    removals: Removals = field(init=False)
+
+    async def run(self) -> None:
+        """Raises the QuorumqError that ended the run."""
+        self._state = ClusterState(self.file.namespaces)
+        has_access_section = any(section in self.file.sections for section in s.ACCESS)
+        await self._state.load(self.client, with_access=has_access_section)
+        self._kinds = self._new_kinds()
+        for section, error in self._state.denied.items():
+            if self.file.of(section):  # The file defines something that the caller may not list.
+                raise error
+        self.removals = Removals(self.file, self._state)
+        self._pruned = self._items_to_prune()
+        self._check()
+        for step in self._steps():
+            # A real run stops after a failed step. A dry run goes on, to report every problem.
+            if not self.planner.is_dry_run and not self.planner.is_complete:
+                return
+            await step()
+        if self.planner.is_dry_run:
+            await schedule_changes(self.client.routing, self.planner)
+
+    def _new_kinds(self) -> dict[s.Section, Any]:
+        client = self.client
+        caller = self._state.caller.principal
+        return {
+            **dict.fromkeys(s.RESOURCES, kinds.ResourceKind(client)),
+            s.VIRTUAL_HOSTS: VirtualHostKind(client.admin),
+            s.EXCHANGES: ExchangeKind(client.routing),
+            s.BINDINGS: BindingKind(client.routing),
+            s.POLICIES: kinds.NativePolicyKind(client.policies),
+            s.SCHEDULES: kinds.ScheduleKind(client),
+            s.MAPPINGS: kinds.MappingKind(client),
+            s.USERS: kinds.NativeUserKind(client, caller),
+            s.QUOTAS: kinds.QuotaKind(client),
+        }
+
+    def _items_to_prune(self) -> set[Item]:
+        items = set(self.removals.surplus) if self.prunes else set()
+        if self.confirmed is not None:
+            items.intersection_update(self.confirmed)
+        return items
+
+    def _steps(self) -> Iterator[Callable[[], Awaitable[None]]]:
+        """Yields the steps of a run in order. Some sections are applied in several parts."""
+        users = self.file.of(s.USERS).keys()
+        new_users = users - self._state.sections[s.USERS].keys()
+        existing_users = users - new_users
+        calling_user = existing_users & {Item("user", "", self._state.caller.principal)}
+        queues = self.file.of(s.QUEUES)
+        # A guest lives in a topic of another name, which another queue may have to create first.
+        guest_queues = {item for item, queue in queues.items() if queue.topic != key_of(queue)}
+        hosts = self.file.of(s.VIRTUAL_HOSTS)
+        old_hosts = self._state.sections[s.VIRTUAL_HOSTS]
+        # A lower queue limit is set after the queues have been created.
+        lowered_hosts = {
+            item for item in hosts if lowers_queue_limit(old_hosts.get(item), hosts[item])
+        }
+        yield partial(self._converge, s.USERS, new_users)
+        yield self._replace_rights
+        yield partial(self._converge, s.USERS, existing_users - calling_user)
+        yield partial(self._converge, s.VIRTUAL_HOSTS, hosts.keys() - lowered_hosts)
+        for section in (s.QUOTAS, s.POLICIES, s.EXCHANGES, s.TOPICS):
+            yield partial(self._converge, section)
+        yield partial(self._converge, s.QUEUES, queues.keys() - guest_queues)
+        yield partial(self._converge, s.QUEUES, guest_queues)
+        yield partial(self._converge, s.VIRTUAL_HOSTS, lowered_hosts)
+        yield partial(self._converge, s.SUBSCRIPTIONS)
+        # Dead letters need their route before a binding brings messages to a new queue.
+        bindings = self.file.of(s.BINDINGS)
+        routes = {item for item in bindings if ends_of(bindings[item])[0] in self.removals.targets}
+        yield partial(self._converge, s.BINDINGS, routes)
+        yield partial(self._converge, s.BINDINGS, bindings.keys() - routes)
+        yield partial(self._prune, s.POLICIES)  # The schedule postpones these too.
+        yield partial(self.planner.make_postponed, stops_at_refusal=True)
+        for section in (s.SCHEDULES, s.MAPPINGS):
+            yield partial(self._converge, section)
+        for section in _REMOVAL_ORDER:
+            yield partial(self._prune, section)
+        yield self._prune_denies
+        # This comes last, because a new password ends the caller's connection.
+        yield partial(self._converge, s.USERS, calling_user)
+
+    async def _converge(self, section: s.Section, only: Collection[Item] | None = None) -> None:
+        """Creates or updates the file's definitions in a section, or `only` some of them."""
+        kind = self._kinds[section]
+        values = self.file.of(section)
+        items = [item for item in values if only is None or item in only]
+        if section is s.POLICIES:  # A policy of low priority must not apply in the meantime.
+            items.sort(key=lambda item: (-values[item].priority, values[item].name))
+        wanted = [(item, values[item]) for item in items]
+        current = kind.by_key(self._state.sections[section].values())
+        await self.planner.converge(kind, current, wanted)
+
+    async def _replace_rights(self) -> None:
+        """Adds the file's ACL entries and removes obsolete grants. Deny entries stay for now."""
+        current = self._state.sections[s.ACLS]
+        wanted = self.file.of(s.ACLS)
+        obsolete = self.removals.replaced | self._pruned
+        # `replace_acls` turns `old` into `wanted`, and leaves all other entries alone.
+        old = [
+            entry
+            for item, entry in current.items()
+            if item in wanted or (item in obsolete and not entry.deny)
+        ]
+        await replace_acls(self.planner, self.client.security, old, wanted.values(), s.acl_item)
+
+    async def _prune_denies(self) -> None:
+        entries = self._state.sections[s.ACLS].items()
+        old = [entry for item, entry in entries if entry.deny and item in self._pruned]
+        await replace_acls(self.planner, self.client.security, old, (), s.acl_item)
+
+    async def _prune(self, section: s.Section) -> None:
+        kind = self._kinds[section]
+        values = self._state.sections[section]
+        items = sorted(values.keys() & self._pruned)
+        if section is s.POLICIES:  # This reverses the order of `_converge`.
+            items.reverse()
+            items.sort(key=lambda item: values[item].priority)
+        # A queue that owns its topic takes it along only if no other queue is left there, so the
+        # owners are removed last.
+        topic_owners: set[Item] = set()
+        if section is s.QUEUES:
+            topic_owners = {item for item in items if values[item].HasField("storage")}
+
+        async def remove(item: Item) -> None:
+            await self.planner.attempt(item, kind.removal(values[item]))
+
+        await for_each((item for item in items if item not in topic_owners), remove, kind.at_once)
+        await for_each(sorted(topic_owners), remove, kind.at_once)
+
+    def _check(self) -> None:
+        """Refuses the definitions that conflict with others, or that refer to missing ones."""
+        state = self._state
+        if self._pruned and state.is_mirrored:
+            problem = "Nothing is pruned while a mirror may copy definitions to these namespaces."
+            conflict = Conflict(problem, "Prune at its source, or after the promotion.")
+            self.planner.refusals.append((min(self._pruned), conflict))
+        for item, policy in state.sections[s.POLICIES].items():
+            if item in self._pruned and policy.settings.protected:
+                self.planner.refusals.append((item, lifting_conflict()))
+        # Every definition under each of its names. The file's replace the cluster's.
+        definitions = {
+            name: value
+            for sections in (state.sections, self.file.sections)
+            for section, values in sections.items()
+            for item, value in values.items()
+            for name in names_of(section, item, value)
+        }
+        for section, values in self.file.sections.items():
+            for item, value in values.items():
+                if not self.planner.selects(item):
+                    continue
+                try:
+                    self._check_item(section, value, definitions)
+                except (Conflict, RequestRefused) as error:
+                    self.planner.refusals.append((item, error))
+
+    def _check_item(self, section: s.Section, value: Any, definitions: dict[Item, Any]) -> None:
+        for parent in parents_of(section, value):
+            cannot_be_listed = s.section_of(parent) in self._state.denied
+            if not (parent in definitions or is_predeclared(parent) or cannot_be_listed):
+                missing = f"The {parent.kind} {parent.name}"
+                raise Conflict(f"{missing} is neither in the file nor in the cluster.")
+        if section is s.QUEUES and s.resource_item(value) not in self._state.sections[s.QUEUES]:
+            topic = topic_item(value.topic)
+            if topic in self.file.lines or topic in self._state.sections[s.TOPICS]:
+                kinds.refuse_own_storage(value)
+        elif section is s.BINDINGS:
+            _check_binding(value, definitions)
+
+
+def _check_binding(binding: Any, definitions: dict[Item, Any]) -> None:
+    """Raises RequestRefused if the binding does not suit the type of its source exchange."""
+    source = definitions.get(Item("exchange", binding.namespace, binding.source))
+    exchange_type = source.config.type if source else PREDECLARED[binding.source]
+    if sns_bindings.is_subscription(binding):
+        sns_bindings.check_topic(binding, source.config if source else None)
+    elif exchange_type == routing_pb2.EXCHANGE_TYPE_HEADERS:
+        check_match_mode(stored_arguments(binding.arguments))
+    elif exchange_type == routing_pb2.EXCHANGE_TYPE_CONSISTENT_HASH:
+        check_weight(binding.routing_key)

@@ -1,0 +1,193 @@
+"""Reads and checks a whole definitions file, and tells how definitions refer to each other.
+
+A file has sections, such as `queues` and `users` (sections.py). Each holds definitions, mostly as
+protobuf messages. An `Item` identifies a definition by its kind, namespace and name.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from node.api.auth.messages import PASSWORD_BYTES_MAX, PASSWORD_BYTES_MIN
+from node.api.exchanges import sns_bindings
+from node.definitions.parse import sections as s
+from node.definitions.parse.document import Fields, Value, parse
+from node.definitions.plan.planner import Item
+from node.definitions.plan.topology import ends_of
+from node.messaging.queues.replicated.directory import SUBSCRIPTION
+from node.protocols.rabbitmq_json.items import InvalidDefinitions
+from node.store.metadata.holding_queues import HOLDING_SUFFIX
+from node.store.metadata.topics.model import is_short_name
+from node.store.metadata.topics.names import unescape
+from quorumq.secret_files import read_secret
+
+ALL_NAMESPACES = "*"
+_ERRORS_SHOWN = 20
+
+
+class Definitions:
+    """The items of a file. The constructor raises InvalidDefinitions, with one error per line.
+
+    Files with passwords are relative to `directory`. Without one, the definitions come from
+    another machine, and must not make this one read its files or variables.
+    """
+
+    def __init__(self, data: bytes, directory: Path | None) -> None:
+        self.sections: dict[s.Section, dict[Item, Any]] = {}  # only those that the file has
+        self.lines: dict[Item, int] = {}  # The line number of each definition.
+        self._directory = directory
+        self._errors: list[InvalidDefinitions] = []
+        root = Fields(parse(data))
+        self.warnings = root.value.warnings
+        listed = root.take("namespaces")
+        self.namespaces = {_namespace(one) for one in listed.one_or_more()} if listed else set()
+        # Without a list, the file covers the namespaces that its definitions use.
+        self._lists_namespaces = listed is not None
+        for section in s.SECTIONS:
+            if (value := root.take(section.name)) is not None:
+                self._read_section(section, value)
+        for name in root.value.entries():
+            if name.startswith("x-"):  # As in Compose files, these can hold YAML anchors.
+                root.take(name)
+        root.finish()
+        self._raise_errors()
+
+    @property
+    def is_whole_cluster(self) -> bool:
+        return ALL_NAMESPACES in self.namespaces
+
+    def covers(self, namespace: str) -> bool:
+        return self.is_whole_cluster or namespace in self.namespaces
+
+    def defines(self, item: Item) -> bool:
+        return item in self.lines
+
+    def of(self, section: s.Section) -> dict[Item, Any]:
+        return self.sections.get(section, {})
+
+    def _raise_errors(self) -> None:
+        errors = list(map(str, self._errors))
+        if len(errors) > _ERRORS_SHOWN:
+            errors[_ERRORS_SHOWN:] = [f"and {len(errors) - _ERRORS_SHOWN:,} more errors"]
+        if errors:
+            raise InvalidDefinitions("\n".join(errors))
+
+    def _read_section(self, section: s.Section, value: Value) -> None:
+        self.sections[section] = {}
+        for entry in value.items():
+            try:
+                self._read_item(section, entry)
+            except InvalidDefinitions as error:
+                self._errors.append(error)
+        if section.rows.limit:
+            count_max, noun = section.rows.limit
+            if len(self.sections[section]) > count_max:
+                self._errors.append(value.error(f"a cluster can have {count_max:,} {noun}"))
+
+    def _read_item(self, section: s.Section, value: Value) -> None:
+        fields = Fields(value)
+        with value.blamed():
+            parsed = section.read(fields)
+        fields.finish()
+        if isinstance(parsed, s.UserInFile) and parsed.password_source is not None:
+            parsed.password = self._password(parsed.password_source)
+        # An ACL entry with several actions stands for several definitions.
+        definitions = parsed if isinstance(parsed, list) else [parsed]
+        for definition in definitions:
+            item = section.item(definition)
+            if item in self.lines and section is not s.ACLS:
+                raise value.error(f"is already defined in line {self.lines[item]}")
+            if item.namespace and not self.covers(item.namespace):
+                if self._lists_namespaces:
+                    raise value.error(f"`namespaces` does not list {item.namespace}")
+                self.namespaces.add(item.namespace)
+            self.lines[item] = value.line
+            self.sections[section][item] = definition
+
+    def _password(self, source: Value) -> str:
+        if self._directory is None:
+            raise source.error("can be set only by `quorumq definitions apply`; leave it out here")
+        given = source.entries() if source.is_mapping else {}
+        if list(given) == ["file"]:
+            with source.blamed():
+                password = read_secret("the file", self._directory / given["file"].text())
+        elif list(given) == ["env"]:
+            password = os.environ.get(given["env"].text(), "").rstrip("\r\n")
+            if not password:
+                raise source.error(f"the variable {given['env'].text()} is not set")
+        else:
+            raise source.error("must be {env: VARIABLE} or {file: PATH}, not the password itself")
+        size = len(password.encode(errors="replace"))
+        if "\n" in password or not PASSWORD_BYTES_MIN <= size <= PASSWORD_BYTES_MAX:
+            limits = f"{PASSWORD_BYTES_MIN} to {PASSWORD_BYTES_MAX} bytes"
+            raise source.error(f"must be one line of {limits}")
+        return password
+
+
+def _namespace(value: Value) -> str:
+    if value.text() != ALL_NAMESPACES and not is_short_name(value.text()):
+        raise value.error('must be "*", or 1 to 200 characters of A-Za-z0-9._-')
+    return value.text()
+
+
+def topic_item(full_name: str) -> Item:
+    return Item("topic", *full_name.split("/", 1))
+
+
+def parents_of(section: s.Section, value: Any) -> Iterator[Item]:
+    """Yields what a definition cannot exist without."""
+    if section is s.BINDINGS:
+        source, destination = ends_of(value)
+        yield source
+        if not sns_bindings.is_subscription(value):
+            yield destination
+    elif section in (s.ACLS, s.QUOTAS):
+        is_user = value.principal not in ("", "*") and ":" not in value.principal
+        if is_user:
+            yield Item("user", "", value.principal)
+    elif section in (s.SUBSCRIPTIONS, s.QUEUES, s.SCHEDULES, s.MAPPINGS) and value.topic:
+        yield topic_item(value.topic)
+    elif section is s.SCHEDULES:
+        yield Item("queue", value.namespace, value.queue)
+    elif section is s.MAPPINGS:
+        yield Item("exchange", value.namespace, value.exchange)
+
+
+def targets_of(section: s.Section, item: Item, value: Any) -> Iterator[Item]:
+    """Yields where a definition sends dead, delayed or unroutable messages. It need not exist."""
+    all_settings = []
+    if section is s.BINDINGS and sns_bindings.is_subscription(value):
+        yield from (Item("queue", item.namespace, name) for name in sns_bindings.queues_of(value))
+    if section in s.RESOURCES:  # a topic, a subscription or a queue
+        all_settings = [value.delivery.declared, value.delivery.policy]
+        # A holding queue keeps delayed messages for the topic that it is named after.
+        if value.queue and value.topic.endswith(HOLDING_SUFFIX):
+            yield topic_item(value.topic.removesuffix(HOLDING_SUFFIX))
+        if value.delivery.dead_letter_topic:
+            yield topic_item(value.delivery.dead_letter_topic)
+    elif section in (s.EXCHANGES, s.POLICIES):
+        all_settings = [value.config if section is s.EXCHANGES else value.settings]
+    for settings in all_settings:
+        for field, name in settings.ListFields():
+            if field.name.endswith("_exchange"):
+                yield Item("exchange", item.namespace, name)
+            elif field.name == "dead_letter_routing_key" and not settings.dead_letter_exchange:
+                # The default exchange routes to the queue that the key names.
+                yield Item("queue", item.namespace, name)
+
+
+def names_of(section: s.Section, item: Item, value: Any) -> Iterator[Item]:
+    """Yields the names by which others refer to a definition.
+
+    A queue that owns its topic also stands for that topic. A subscription with the default name of
+    a queue's subscription also stands for the queue that is named after its topic.
+    """
+    yield item
+    if section is s.QUEUES and value.HasField("storage"):
+        yield topic_item(value.topic)
+    elif section is s.SUBSCRIPTIONS and value.subscription == SUBSCRIPTION:
+        topic = topic_item(value.topic).name
+        yield Item("queue", item.namespace, unescape(topic) or topic)

@@ -1,0 +1,1 @@
+"""Reads a cluster, and compares each definition with it to find the changes."""

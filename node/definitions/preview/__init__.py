@@ -1,0 +1,1 @@
+"""Asks the cluster what the changes together would refuse or delete, and orders them."""

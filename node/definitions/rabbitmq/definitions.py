@@ -1,0 +1,92 @@
+"""Reads the JSON that `rabbitmqctl export_definitions` and the management plugin write."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from typing import Any
+
+from node.protocols.rabbitmq_json.items import Definition, InvalidDefinitions
+
+FILE_BYTES_MAX = 256 << 20
+DEFAULT_VHOST = "/"
+
+_TOPOLOGY = ("queues", "exchanges", "bindings")
+SECTIONS = (
+    *("vhosts", *_TOPOLOGY, "policies", "parameters", "global_parameters"),
+    *("users", "permissions", "topic_permissions"),
+)
+
+
+class DefinitionsFile:
+    """Offers the items of one virtual host, or of all if `vhost` is None.
+
+    The export of a single virtual host has no `vhost` fields. Its items belong to `vhost`.
+    """
+
+    def __init__(self, data: bytes, vhost: str | None) -> None:
+        self._document = document = _parsed(data)
+        self._only = vhost  # the filter
+        original = Definition("the file", "", document).get("original_vhost_name", str, "")
+        self._implied = vhost or original or DEFAULT_VHOST  # of the items that name none
+        self.is_filtered = vhost is not None
+        # The report shows this, lest the topology of one application land unnoticed in `default`.
+        self.is_vhost_assumed = not (vhost or original) and any(
+            "vhost" not in item.fields
+            for name in (*_TOPOLOGY, "policies")
+            for item in self.items(name)
+        )
+        if vhost is not None:
+            self._require_vhost(vhost)
+
+    def _require_vhost(self, vhost: str) -> None:
+        sections = ("vhosts", *_TOPOLOGY)
+        names = sorted({item.vhost for name in sections for item in self._all(name)})
+        if names and vhost not in names:
+            listed = ", ".join(map(repr, names))
+            raise InvalidDefinitions(f"the file has no virtual host {vhost!r}, only {listed}")
+
+    def items(self, section: str) -> Iterator[Definition]:
+        for item in self._all(section):
+            if self._only in (None, item.vhost) or section in ("users", "global_parameters"):
+                yield item
+
+    def has_section(self, section: str) -> bool:
+        return section in self._document
+
+    def unknown_sections(self) -> list[str]:
+        known = (*SECTIONS, "limits", "tags")
+        return [
+            name
+            for name, value in self._document.items()
+            if isinstance(value, list) and value and name not in known
+        ]
+
+    def _all(self, section: str) -> Iterator[Definition]:
+        items = self._document.get(section) or []
+        if not isinstance(items, list):
+            raise InvalidDefinitions(f"{section} must be a list")
+        for number, fields in enumerate(items):
+            location = f"{section}[{number}]"
+            if not isinstance(fields, dict):
+                raise InvalidDefinitions(f"{location} must be an object")
+            name = "name" if section == "vhosts" else "vhost"
+            vhost = Definition(location, "", fields).get(name, str, self._implied)
+            yield Definition(location, vhost, fields)
+
+
+def _parsed(data: bytes) -> dict[str, Any]:
+    if len(data) > FILE_BYTES_MAX:
+        raise InvalidDefinitions(f"the file is larger than {FILE_BYTES_MAX >> 20} MiB")
+    advice = "export it with `rabbitmqctl export_definitions FILE`"
+    try:
+        # Given bytes, the parser detects UTF-16, UTF-32 and byte order marks.
+        document = json.loads(data)
+        json.dumps(document, ensure_ascii=False).encode()  # This fails on unpaired surrogates.
+    except UnicodeError as error:
+        raise InvalidDefinitions(f"the file is not valid Unicode: {error}; {advice}") from error
+    except (ValueError, RecursionError) as error:
+        raise InvalidDefinitions(f"the file is not valid JSON: {error}; {advice}") from error
+    if not isinstance(document, dict) or document.keys().isdisjoint(SECTIONS):
+        raise InvalidDefinitions(f"the file has no RabbitMQ definitions; {advice}")
+    return document

@@ -1,0 +1,168 @@
+"""Translates the permissions and passwords of RabbitMQ's users.
+
+Permissions become ACL entries that allow no other names or actions. A password becomes the
+`password_hash` of AlterUser.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from node.api.auth.imported_hashes import DIGEST_BYTES, SALT_BYTES, SaltedHash
+from node.api.names import escape, unescape
+from node.api.provisioning.acl_order import covers
+from node.definitions.rabbitmq.report import ImportItem, ImportReport
+from node.protocols.rabbitmq_json.items import Definition
+from quorumq.security import ACTIONS
+from quorumq.v1.security_pb2 import AclEntry
+
+RIGHTS = ("configure", "write", "read")
+_RIGHTS_OF_ACTION = {
+    ACTIONS["admin"]: RIGHTS,
+    ACTIONS["produce"]: ("write",),
+    **{ACTIONS[name]: ("read",) for name in ("consume", "read")},
+    **{ACTIONS[name]: ("configure",) for name in ("create", "delete")},
+}
+_EVERYTHING = re.compile(r"\^?\.[*+]\$?")  # `.*` or `.+`, with or without anchors
+_ANY_KEY = re.compile(r"\^|\^?(\.\*|\(\.\*\))\$?")  # A routing key can be empty, unlike a name.
+# An unescaped dot is taken as a dot, which is what people mean and allows less.
+_LITERAL = r"(?:[A-Za-z0-9_-]|\\[.-]|\.(?![*+]))+"
+# One alternative: the name `^jobs$`, or the prefix `^jobs` or `^jobs.*`.
+_BRANCH = re.compile(rf"\^(?P<name>{_LITERAL})(?P<end>\$|\.\*\$?|)")
+# An expression with a single group of alternatives, such as `^app-(a|b)$`.
+_GROUP = re.compile(r"(?P<before>[^()|]*)\((?:\?:)?(?P<choices>[^()]*)\)(?P<after>[^()|]*)")
+_GRANT_ADVICE = "Rewrite it in a form such as ^(jobs|orders-.*)$."
+PASSWORD_ADVICE = "Run `quorumq user password`."
+
+
+def patterns_of(expression: str) -> list[str] | None:
+    """Converts a regular expression to ACL patterns, which are names and prefixes such as
+    `orders.**`. Returns None if that is impossible."""
+    branches = expression.split("|")
+    if group := _GROUP.fullmatch(expression):  # `^(a|b)$` becomes `^a$` and `^b$`.
+        is_repeated = group["after"].startswith(("*", "+", "?", "{"))
+        is_escaped = group["before"].endswith("\\")
+        if is_repeated or is_escaped:
+            return None
+        branches = [group["before"] + one + group["after"] for one in group["choices"].split("|")]
+    patterns = []
+    for branch in branches:
+        if _EVERYTHING.fullmatch(branch):
+            patterns.append("*")
+        elif match := _BRANCH.fullmatch(branch):
+            name = match["name"].replace("\\", "")
+            if escape(name) != name:  # The broker stores such a name in another spelling.
+                return None
+            # Without a dot, escaping does not affect a prefix, so `*` suffices.
+            wildcard = "**" if "." in name else "*"
+            patterns.append(name if match["end"] == "$" else name + wildcard)
+        elif branch not in ("", "^$"):  # These two grant nothing.
+            return None
+    return patterns
+
+
+def restricts_routing_keys(write: str, read: str) -> bool:
+    """Returns whether the patterns of a topic permission may exclude any routing key."""
+    return not (_ANY_KEY.fullmatch(write) and _ANY_KEY.fullmatch(read))
+
+
+class TranslatedPermission(NamedTuple):
+    """Holds the one permission that a user has in a virtual host."""
+
+    user: str
+    namespace: str
+    entries: list[AclEntry]
+    # A problem and its advice for each part that the entries lack, because it cannot be expressed.
+    gaps: list[tuple[str, str]]
+
+    def replaces(self, entry: AclEntry) -> bool:
+        """Returns whether setting this permission supersedes an existing entry. Deny entries, and
+        those on the cluster or on all namespaces, always stay."""
+        is_own = entry.principal == self.user and not entry.deny
+        return is_own and entry.topic.startswith(f"{self.namespace}/")
+
+
+def translate_permission(
+    user: str, namespace: str, *, configure: str = "", write: str = "", read: str = ""
+) -> TranslatedPermission:
+    """Converts RabbitMQ's three regular expressions to ACL entries."""
+    by_right = {}
+    gaps = []
+    for right, expression in (("configure", configure), ("write", write), ("read", read)):
+        if (patterns := patterns_of(expression)) is None:
+            problem = f"The {right} pattern {expression} is not a list of names and prefixes."
+            gaps.append((problem, _GRANT_ADVICE))
+        by_right[right] = list(dict.fromkeys(patterns or ()))
+    admin = []
+    for pattern in by_right["configure"]:
+        if _covers(by_right["write"], pattern) and _covers(by_right["read"], pattern):
+            admin.append(pattern)
+        else:
+            problem = (
+                f"Configuring {pattern} needs admin, which would also allow writing and reading."
+            )
+            gaps.append((problem, "Allow those too if that is acceptable."))
+    if _covers(by_right["write"], "amq.default") and "*" not in by_right["write"]:
+        problem = "Publishing through the default exchange needs produce on each queue."
+        gaps.append((problem, "Name the queues in the write pattern instead."))
+    grants = [("admin", pattern) for pattern in admin]
+    grants += [("produce", one) for one in by_right["write"] if not _covers(admin, one)]
+    grants += [("consume", one) for one in by_right["read"] if not _covers(admin, one)]
+    entries = [
+        AclEntry(principal=user, action=ACTIONS[action], topic=f"{namespace}/{pattern}")
+        for action, pattern in grants
+    ]
+    return TranslatedPermission(user, namespace, entries, gaps)
+
+
+def expressions_of(entries: Iterable[AclEntry]) -> dict[str, str]:
+    """Returns the three regular expressions that come closest to the entries of one namespace."""
+    patterns: dict[str, set[str]] = {right: set() for right in RIGHTS}
+    for entry in entries:
+        for right in _RIGHTS_OF_ACTION.get(entry.action, ()):
+            patterns[right].add(entry.topic.partition("/")[2])
+    return {
+        right: ".*" if "*" in found else "|".join(map(_branch_of, sorted(found)))
+        for right, found in patterns.items()
+    }
+
+
+def _branch_of(pattern: str) -> str:
+    if pattern.endswith("*"):
+        return f"^{re.escape(pattern.rstrip('*'))}.*"
+    return f"^{re.escape(unescape(pattern) or pattern)}$"
+
+
+def _covers(patterns: list[str], other: str) -> bool:
+    return any(covers(pattern, other) for pattern in patterns)
+
+
+def password_hash_of(item: ImportItem, user: Definition, report: ImportReport) -> str:
+    """Returns an empty string if the user has no password, or one that cannot be imported."""
+    if encoded := user.get("password_hash", str, ""):
+        module = user.get("hashing_algorithm", str, "")
+        algorithm = module.lower().removeprefix("rabbit_password_hashing_") or _algorithm(encoded)
+        try:
+            hashed = SaltedHash.parse(f"{algorithm}:{encoded}")
+        except ValueError as error:
+            report.note(item, f"The password is not imported: its hash {error}.", PASSWORD_ADVICE)
+            return ""
+    else:
+        salt = secrets.token_bytes(SALT_BYTES)
+        hashed = SaltedHash.of(user.get("password", str, ""), "sha256", salt)
+    if hashed == SaltedHash.of("", hashed.algorithm, hashed.salt):
+        return ""
+    if item.name == "guest" and hashed == SaltedHash.of("guest", hashed.algorithm, hashed.salt):
+        problem = "The default password is not imported, because RabbitMQ limits it to loopback."
+        report.note(item, problem, PASSWORD_ADVICE)
+        return ""
+    return hashed.text()
+
+
+def _algorithm(encoded: str) -> str:
+    """Infers the algorithm from the length, because exports before RabbitMQ 3.6.1 omit it."""
+    size = len(encoded.rstrip("=")) * 3 // 4 - SALT_BYTES
+    return next((name for name, expected in DIGEST_BYTES.items() if expected == size), "sha256")
