@@ -52,7 +52,7 @@ NOT_FALLBACKS = {
     "node/api/mirrors/queue_sink.py:_BAD_CONTENT",
     "node/api/provisioning/trial.py:check",
     "node/cli/messages/consume.py:_handle",
-    "node/log/produce/batcher.py:_BAD_CONTENT",
+    "node/log/produce/refused_batches.py:_BAD_CONTENT",
     "node/messaging/routing/refusals.py:_BY_SETTINGS",
     "node/partition/commands/base.py:Reason",
     "node/store/metadata/partition_router.py:ask",

@@ -19,12 +19,14 @@ from node.base.records.batches import batch_of
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.work.pace import pause_if_due
-from node.log.produce.batcher import ANSWER_MARGIN_S, BATCH_BYTES_MAX, PartitionBatcher
+from node.log.produce.batch_sender import ANSWER_MARGIN_S
+from node.log.produce.batcher import PartitionBatcher
 from node.log.produce.budget import Budget
 from node.log.produce.fan_out_window import FanOutWindow
 from node.log.produce.group_appends import COPIED_BYTES_MAX, COPIES_MAX
 from node.log.produce.group_copies import CopyBatch, GroupCopies, Lane
 from node.log.produce.group_requests import GroupRequests
+from node.log.produce.unanswered import BATCH_BYTES_MAX
 from node.store.replica.retained_entries import ENTRY_RATIO_MAX
 from node.v1 import shared_pb2 as pb
 

@@ -22,6 +22,7 @@ from cluster.tasks import TaskGroup
 from node.base.background.timing import wait_at_most
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused
+from node.log.produce.batch_sender import SenderContext
 from node.log.produce.batcher import BatcherContext, PartitionBatcher
 from node.log.produce.batcher_table import BatcherTable
 from node.log.produce.budget import Budget
@@ -83,7 +84,7 @@ class BatchingPublisher:
             produce=produce,
             tasks=tasks,
             budget=self._budget,
-            sending_budget=sending_budget,
+            senders=SenderContext(produce.queues, tasks, sending_budget),
             window=window,
             partition_bytes_max=partition_bytes_max,
             join_lane=self.groups.join,

@@ -21,11 +21,11 @@ from operator import itemgetter
 from typing import NamedTuple
 
 from node.base.work.steps import Steps
-from node.log.produce.batcher import BATCH_BYTES_MAX
 from node.log.produce.fan_out_window import is_wide
 from node.log.produce.group_copies import Lane
 from node.log.produce.publications import RECORD_OVERHEAD_BYTES
 from node.log.produce.publisher import BatchingPublisher
+from node.log.produce.unanswered import BATCH_BYTES_MAX
 from node.messaging.routing.copy_records import Copies, CopiesByRoute
 from node.messaging.routing.router import Route
 from node.messaging.routing.submission import Submission
