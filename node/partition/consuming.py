@@ -18,6 +18,7 @@ from node.partition.accounts.account import Cause
 from node.partition.commands.mirrors import is_mirrors_own
 from node.partition.offset_bits import bits_at, offsets_of, ranges_of
 from node.partition.partition import Partition
+from node.partition.queues import dead_letter_steps, resetting, withdrawals
 from node.partition.queues.queue import Queue
 from node.partition.queues.redrives import DepartingLetters
 from node.partition.queues.rows import among, overlap
@@ -70,7 +71,7 @@ def seek(machine: Partition, command: c.SeekQueue) -> c.Reply:
     position = _clamp_position(machine, command.position)
     removal = removals.QueueRemoval(machine, queue)
     held_by_mqtt = machine.mqtt.unsettled_records(queue, position)
-    skipped = queue.seek(position)
+    skipped = resetting.seek(queue, position)
     if is_mirrors_own(command):
         removal.count_consumed()
     else:
@@ -88,16 +89,18 @@ def purge(machine: Partition, command: c.PurgeQueue) -> c.Reply:
         return c.QueueSought(position, _purge_letters(machine, queue, command.letters_below))
     with removals.removing(machine, queue, Cause.PURGE):
         if command.spares_leases and machine.machine_version >= features.DECLARED_QUEUES:
-            queue.purge_ready(position)
+            withdrawals.purge_ready(queue, position)
         else:
-            queue.purge(position)
+            withdrawals.purge(queue, position)
     return c.QueueSought(position, pending - queue.pending_records(machine.stable_offset))
 
 
 def _purge_letters(machine: Partition, queue: Queue, end_number: int) -> int:
-    kept = queue.remove_letters(attrgetter("bits"), Cause.PURGE, machine.wall_time_ms)
+    kept = dead_letter_steps.remove_letters(
+        queue, attrgetter("bits"), Cause.PURGE, machine.wall_time_ms
+    )
     with removals.removing(machine, queue, Cause.PURGE):
-        return kept + queue.discard_dead_letters(end_number)
+        return kept + dead_letter_steps.discard_dead_letters(queue, end_number)
 
 
 def redrive(machine: Partition, command: c.Redrive | c.EndRedrive) -> c.Reply:
@@ -180,7 +183,9 @@ def _remove_letters(
         _settle_departed(machine, [queue], letters.base_offset, letters.bits, cause)
     else:
         select = partial(overlap, base=letters.base_offset, bits=letters.bits)
-        queue.remove_letters(select, cause, machine.wall_time_ms, includes_pending=True)
+        dead_letter_steps.remove_letters(
+            queue, select, cause, machine.wall_time_ms, includes_pending=True
+        )
 
 
 def _settle_departed(
@@ -191,7 +196,7 @@ def _settle_departed(
     ranges = list(ranges_of(base_offset, bits))
     for queue in queues:
         with removals.removing(machine, queue, cause, ranges):
-            queue.remove_departed(offsets, next_offset=machine.stable_offset)
+            withdrawals.remove_departed(queue, offsets, next_offset=machine.stable_offset)
 
 
 def cancel(machine: Partition, command: c.CancelRecords) -> c.Reply:
@@ -207,7 +212,7 @@ def cancel(machine: Partition, command: c.CancelRecords) -> c.Reply:
             limit=("cancelled_records_per_queue", c.CANCELLED_MAX),
         )
     removal = removals.QueueRemoval(machine, queue)
-    outcomes = queue.cancel(command.offsets, next_offset=machine.stable_offset)
+    outcomes = withdrawals.cancel(queue, command.offsets, next_offset=machine.stable_offset)
     results = zip(command.offsets, outcomes, strict=True)
     cancelled_ranges = (
         (offset, offset + 1) for offset, outcome in results if outcome == SettlementOutcome.SETTLED

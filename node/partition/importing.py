@@ -10,6 +10,7 @@ from node.partition import transaction_steps
 from node.partition.accounts.balance import activate_accounts, start_missing_accounts
 from node.partition.cleanup.holes import Hole
 from node.partition.partition import Partition
+from node.partition.queues import withdrawals
 from node.partition.redis_streams.aborts import forget_earlier_aborts
 from node.partition.upgrading import raise_machine_version
 
@@ -45,7 +46,7 @@ def _skip_offsets(
     machine.count_unused(command.next_offset - command.first_offset)
     if machine.machine_version >= features.ACCOUNTS:
         for queue in machine.queues:
-            queue.trim(machine.first_offset)
+            withdrawals.trim(queue, machine.first_offset)
     return None
 
 

@@ -21,6 +21,7 @@ from node.partition.mirrors.notes import apply_note
 from node.partition.mirrors.promotion import promote
 from node.partition.mirrors.table import Role
 from node.partition.partition import Partition
+from node.partition.queues import resetting
 from node.partition.redis_groups.steps import change_group
 from node.partition.redis_streams.changes import add_entries, change_entries
 from node.partition.upgrading import raise_machine_version, set_machine_version
@@ -221,7 +222,7 @@ class PartitionMachine(Partition):
         self.compaction.restart_retention(now.wall_time_ms)
         self.transactions.correct_time(now.wall_time_ms)
         for queue in self.queues:
-            queue.reschedule(now.wall_time_ms, step_ms)
+            resetting.reschedule(queue, now.wall_time_ms, step_ms)
         return c.Noted()
 
     def _expire_producers(self, command: c.ExpireProducers) -> c.ProducersExpired:

@@ -12,7 +12,7 @@ from typing import Any
 from cluster import features
 from node.partition.machine import PartitionMachine
 from node.partition.partition import CORE, TABLES
-from node.partition.queues.queue import QueueContext
+from node.partition.queues.context import QueueContext
 from node.partition.queues.registry import Queues
 from node.partition.redis_streams.table import EntryTable
 from node.partition.state import StateTable, UnknownFormat

@@ -36,8 +36,8 @@ from node.partition.mqtt_session import MqttSessionTable
 from node.partition.offset_bits import range_bits
 from node.partition.positions import Positions
 from node.partition.producers import Producers
+from node.partition.queues.context import QueueContext
 from node.partition.queues.idle_marks import IdleMarks
-from node.partition.queues.queue import QueueContext
 from node.partition.queues.redrives import Redrives
 from node.partition.queues.registry import Queues
 from node.partition.redis_streams.idempotence import IdempotenceWindow

@@ -19,6 +19,7 @@ from node.partition.commands.mirrors import is_mirrors_own
 from node.partition.mirrors.table import Role
 from node.partition.offset_bits import SettledOffsets, ranges_of
 from node.partition.partition import Partition
+from node.partition.queues import dead_letter_steps, withdrawals
 
 
 def trim(machine: Partition, command: c.Trim, cause: Cause | None = None) -> c.Outcome:
@@ -48,7 +49,7 @@ def trim(machine: Partition, command: c.Trim, cause: Cause | None = None) -> c.O
     sorted_holes = sorted(added_holes)
     if added_holes:
         for queue in machine.queues:
-            queue.cut_out(sorted_holes)
+            withdrawals.cut_out(queue, sorted_holes)
 
     # The prefix stops at any dead letter that is pending or being redriven, and absorbs the holes
     # that it reaches.
@@ -63,7 +64,7 @@ def trim(machine: Partition, command: c.Trim, cause: Cause | None = None) -> c.O
         return c.Trimmed(first_offset), ()
 
     for queue, before in pending_before:
-        queue.count_trimmed(before - queue.pending_records(machine.stable_offset))
+        withdrawals.count_trimmed(queue, before - queue.pending_records(machine.stable_offset))
     prefix = [(former_first, first_offset)] if former_first < first_offset else []
     holes = [
         (hole.first_offset, hole.next_offset)
@@ -73,7 +74,7 @@ def trim(machine: Partition, command: c.Trim, cause: Cause | None = None) -> c.O
     deletion.count(cause, prefix + holes)
     if not spares_kept:
         for queue in machine.queues:
-            queue.remove_kept_within(prefix + holes, cause, machine.wall_time_ms)
+            dead_letter_steps.remove_kept_within(queue, prefix + holes, cause, machine.wall_time_ms)
     trimmed = c.Trimmed(first_offset, tuple(added_holes), records_before - machine.count_records())
     return trimmed, (trimmed,)
 
@@ -82,7 +83,7 @@ def _remove_prefix(machine: Partition, first_offset: int) -> None:
     machine.first_offset = first_offset
     machine.compacted.discard(0, first_offset - first_offset % CHUNK_OFFSETS)
     for queue in machine.queues:
-        queue.trim(first_offset)
+        withdrawals.trim(queue, first_offset)
     machine.redrives.trim(first_offset)
 
 

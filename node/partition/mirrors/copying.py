@@ -17,6 +17,7 @@ from node.partition import commands as c
 from node.partition.cleanup.holes import Hole, Holes
 from node.partition.imports import StateImport
 from node.partition.partition import Partition
+from node.partition.queues import withdrawals
 from node.partition.transaction_steps import end_transaction, remove_records
 
 _HOLE_NUMBERS = 5  # FinishCopy lists the fields of all holes in one sequence.
@@ -136,7 +137,7 @@ def abandon(machine: Partition) -> tuple[c.Effect, ...]:
         machine.first_offset = end
         machine.count_unused(end - first)
         for queue in machine.queues:
-            queue.trim(end)
+            withdrawals.trim(queue, end)
         return (c.Trimmed(end),)
     # They are removed like aborted records, because a hole must be followed by a record.
     remove_records(machine, [(first, end, 0)])

@@ -19,8 +19,10 @@ from cluster import features
 from node.partition.accounts.account import read_account
 from node.partition.commands import QUEUES_MAX, CommandRefused, QueueOpened, Reason
 from node.partition.offset_bits import SettledOffsets, first_bit
+from node.partition.queues import resetting
+from node.partition.queues.context import QueueContext
 from node.partition.queues.letter_series import INITIAL_SERIES, decode_series, encode_series
-from node.partition.queues.queue import Queue, QueueContext
+from node.partition.queues.queue import Queue
 from node.partition.queues.rows import (
     ROWS_PER_BLOCK,
     DroppedRecords,
@@ -121,7 +123,7 @@ class Queues:
 
     def skip_ids(self, count: int) -> None:
         for queue in self:
-            queue.skip_ids(count)
+            resetting.skip_ids(queue, count)
 
     def take_counts(self) -> dict[str, int]:
         """Returns the counts that are not 0, and resets them."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import struct
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from operator import itemgetter
 from typing import NamedTuple
@@ -229,6 +229,21 @@ def within(row: Row, first: int, count: int) -> int:
     if count <= 0 or shift >= row.bits.bit_length():
         return 0
     return row.bits & range_bits(shift, min(count, row.bits.bit_length()))
+
+
+def range_selector(ranges: Sequence[tuple[int, int]]) -> Callable[[Row], int]:
+    """Returns a function that finds the records of a row in sorted (first, end) ranges."""
+    firsts = [first for first, _ in ranges]
+    ends = [end for _, end in ranges]
+
+    def in_ranges(row: Row) -> int:
+        bits = 0
+        row_end = row.base_offset + row.bits.bit_length()
+        for at in range(bisect_right(ends, row.base_offset), bisect_left(firsts, row_end)):
+            bits |= within(row, firsts[at], ends[at] - firsts[at])
+        return bits
+
+    return in_ranges
 
 
 def overlap(row: Row, base: int, bits: int) -> int:

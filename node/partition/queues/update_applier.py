@@ -19,6 +19,7 @@ from functools import cached_property
 from cluster import features
 from node.partition.accounts.account import Cause
 from node.partition.offset_bits import range_bits
+from node.partition.queues import dead_letter_steps
 from node.partition.queues.columns import entries_of
 from node.partition.queues.deadline_applier import DeadlineApplier
 from node.partition.queues.lease_outcomes import (
@@ -103,11 +104,11 @@ class UpdateApplier:
             else:
                 sort_new_records(queue, sorting, next_offset)
         if update.dead_lettered_below:
-            queue.confirm_dead_letters(update, self._wall_time_ms)
+            dead_letter_steps.confirm_dead_letters(queue, update, self._wall_time_ms)
         if update.kept_letters:
-            queue.keep_dead_letters(update.kept_letters)
+            dead_letter_steps.keep_dead_letters(queue, update.kept_letters)
         if update.resumed_letters:
-            queue.resume_dead_letters(update.resumed_letters)
+            dead_letter_steps.resume_dead_letters(queue, update.resumed_letters)
         if update.letter_route is not None:
             queue.dead_letters.route = update.letter_route
         if update.letter_series_from:

@@ -17,6 +17,7 @@ from itertools import islice
 
 from cluster import features
 from node.partition.offset_bits import offsets_of, range_bits
+from node.partition.queues import withdrawals
 from node.partition.queues.rows import within
 from node.partition.redis_groups.chunk import CHUNK_OFFSETS, Chunk, Pending
 from node.partition.redis_groups.context import StepContext, delivered_again
@@ -143,7 +144,7 @@ class NewEntries:
         fresh = self._fresh_offsets
         queue = context.queue
         group = context.group
-        queue.skip_unwanted(self._window.first_offset)
+        withdrawals.skip_unwanted(queue, self._window.first_offset)
         while wanted:
             base = queue.cursor
             # `first` and `end` are indexes into the columns. Bit i stands for offset `base` + i.
@@ -152,7 +153,7 @@ class NewEntries:
                 break
             end = min(first + wanted, bisect_left(fresh, base + _SPAN_OFFSETS_MAX, first))
             if end == first:  # The next entry is more than one move away.
-                queue.skip_unwanted(fresh[first])
+                withdrawals.skip_unwanted(queue, fresh[first])
                 continue
             offsets = fresh[first:end]
             ms = self._fresh_ms[first:end]

@@ -19,6 +19,7 @@ from node.partition.accounts.removals import QueueRemoval, removing
 from node.partition.commands import CommandRefused, Effect, GroupChanged, Reason, Reply
 from node.partition.offset_bits import range_bits
 from node.partition.partition import Partition
+from node.partition.queues import resetting
 from node.partition.redis_groups import claims, references
 from node.partition.redis_groups.chunk import CHUNK_OFFSETS
 from node.partition.redis_groups.context import StepContext
@@ -88,7 +89,7 @@ def _create(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> 
         group.is_shared = False
         return
     if queue.cursor != context.machine.live_offset(step.position):
-        queue.seek(_position(context, step))
+        resetting.seek(queue, _position(context, step))
         start_queue_account(context.machine, queue)  # The group begins only here.
     _set_counters(group, step)
 
@@ -118,7 +119,7 @@ def move_group(context: StepContext, step: pb.GroupStep) -> int:
     queue = context.queue
     pending = context.group.pending
     position = _position(context, step)
-    passed = queue.seek(position, is_for_group=True)
+    passed = resetting.seek(queue, position, is_for_group=True)
     # The seek has settled everything below the position. Redo that without the pending entries.
     queue.settled.move(0)
     rebuilt_end = 0

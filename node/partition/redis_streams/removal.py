@@ -23,6 +23,7 @@ from node.partition.cleanup.compacted import CHUNK_OFFSETS
 from node.partition.commands import UNSTAMPED, Effect, EntriesDeleted, Trim
 from node.partition.offset_bits import SettledOffsets, inclusive_ranges, lowest
 from node.partition.partition import Partition
+from node.partition.queues import dead_letter_steps, withdrawals
 from node.partition.redis_groups import references
 from node.partition.redis_streams.ids import BLOCK_OFFSETS, DeleteOutcome, RefPolicy, unpack_id
 from node.v1.entries_pb2 import EntryChange, EntryTrim
@@ -138,10 +139,10 @@ def remove_ranges(machine: Partition, ranges: Sequence[Range], cause: Cause) -> 
     for first, end in deleted:
         machine.compacted.add_range(first, end, record_bytes * (end - first))
     for queue in machine.queues:
-        queue.remove_deleted(deleted)
+        withdrawals.remove_deleted(queue, deleted)
     deletion.count(cause, deleted)
     for queue in machine.queues:
-        queue.remove_kept_within(deleted, cause, machine.wall_time_ms)
+        dead_letter_steps.remove_kept_within(queue, deleted, cause, machine.wall_time_ms)
     return (*effects, EntriesDeleted())
 
 

@@ -11,6 +11,7 @@ from cluster import features
 from node.base.work import budget
 from node.delivery.queue.scheduling import batch_reader, classification, open_rows, timetable
 from node.partition.commands import SetMachineVersion
+from node.partition.queues import withdrawals
 from quorumq.v1.records_pb2 import Header, Record
 from tests.tiers import tiered
 from tests.unit.delivery.scheduler_harness import ScheduledQueue
@@ -65,7 +66,8 @@ class SchedulerModel:
     def cancel(self) -> None:
         if self.records:
             offset = self.random.choice(list(self.records)[:10])
-            self.q.queue.cancel((offset,), next_offset=self.q.node.store.machine.next_offset)
+            next_offset = self.q.node.store.machine.next_offset
+            withdrawals.cancel(self.q.queue, (offset,), next_offset=next_offset)
             del self.records[offset]
             self.leased.pop(offset, None)
 

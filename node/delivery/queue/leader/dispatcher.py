@@ -36,7 +36,7 @@ from node.delivery.queue.leader.update_requests import UpdateRequests
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.log.produce.overflow import Overflow
 from node.partition.commands import Append, Deliver, Delivered, SetMachineVersion
-from node.partition.queues.queue import TransactionChanges
+from node.partition.queues.context import TransactionChanges
 from node.store.replica import codec
 from node.store.replica.local import LocalReplica
 
