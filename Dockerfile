@@ -24,7 +24,7 @@ FROM ${BASE_IMAGE}
 COPY --from=build /opt/quorumq /opt/quorumq
 # The base image has no bytecode, and the node's user cannot write any. This compiles the parts of
 # the standard library that every start would otherwise compile again.
-RUN /opt/quorumq/bin/python -c 'import node.cli.nodes.serve, node.cli.nodes.start_definitions, node.cli.nodes.cluster, node.server.node, node.protocols.http.adapter, node.protocols.sqs.listener, node.protocols.kafka.server, node.protocols.amqp10.server, runpy, encodings.idna'
+RUN /opt/quorumq/bin/python -c 'import node.cli.nodes.serve, node.definitions.standalone.start, node.cli.nodes.cluster, node.server.node, node.server.http_port, node.protocols.sqs.listener, node.protocols.kafka.server, node.protocols.amqp10.server, runpy, encodings.idna'
 # A new Docker volume takes the owner of the directory that it is mounted on. OpenShift and some CI
 # services run a container with an arbitrary user id in group 0.
 RUN install -d -o 10001 -g 0 -m 770 /var/lib/quorumq /var/lib/quorumq-remote /etc/quorumq/tls

@@ -15,6 +15,9 @@ breaking:
     FIELD_NO_DELETE:
       - cluster
       - node
+    FILE_NO_DELETE:
+      - cluster
+      - node
     MESSAGE_NO_DELETE:
       - cluster
       - node

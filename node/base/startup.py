@@ -36,6 +36,11 @@ class BadWorkers(StartupError):
     reason = "CONFIG"
 
 
+class UnreadableDefinitions(StartupError):
+    exit_code = EXIT_CONFIG
+    reason = "CONFIG"
+
+
 class WrongKey(StartupError):
     """The key that opens encrypted data is not configured, or the key file cannot be used."""
 

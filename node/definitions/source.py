@@ -9,14 +9,14 @@ import json
 from collections.abc import Callable, Collection, Mapping
 from copy import deepcopy
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
 from node.api.virtual_host_rules import LIMITS
-from node.cli.definitions.display import LATE_LOSS, ProgressLines, label
-from node.cli.framework import failures
 from node.definitions.applying import FileRun
+from node.definitions.descriptions import LATE_LOSS, label
+from node.definitions.errors import DefinitionsRefused
+from node.definitions.parse import limits
 from node.definitions.parse.file import Definitions
 from node.definitions.plan.kinds import RedeclaredQueues
 from node.definitions.plan.planner import Accepted, Conflict, Item, Planner, Selection, everything
@@ -24,6 +24,7 @@ from node.definitions.preview.trial import refused_changes
 from node.definitions.rabbitmq.applying import TopologyImporter
 from node.definitions.rabbitmq.definitions import FILE_BYTES_MAX, DefinitionsFile
 from node.definitions.rabbitmq.plan import ImportPlan
+from node.definitions.rabbitmq.policies import policies_in
 from node.definitions.rabbitmq.report import ImportReport
 from node.protocols.rabbitmq_json.items import InvalidDefinitions
 from quorumq import Client, QuorumqError
@@ -31,8 +32,12 @@ from quorumq import Client, QuorumqError
 _RABBITMQ_KEYS = {"rabbit_version", "rabbitmq_version", "vhosts", "permissions", "parameters"}
 _RABBITMQ_FIELDS = {"vhost", "destination_type", "definition", "password_hash"}
 _HEAD_BYTES = 200
-_PROBLEMS_SHOWN = 20
-_tell_bad_input = partial(failures.tell, "BAD_INPUT")
+
+OnProgress = Callable[[Item], None]  # It is called after each change.
+
+
+def _ignore(_item: Item) -> None:
+    pass
 
 
 @dataclass(slots=True)
@@ -82,16 +87,14 @@ class Outcome:
         return bool(self.problems) and not any(map(_depends_on_nodes, errors))
 
     def raise_problems(self, consequence: str) -> None:
-        """Raises CommandFailed if anything was refused."""
-        for problem in self.problems[:_PROBLEMS_SHOWN]:
-            failures.tell("REFUSED", problem)
+        """Raises DefinitionsRefused if anything was refused."""
         if self.problems:
             text = f"{len(self.problems):,} of the definitions cannot be applied; {consequence}"
-            raise failures.CommandFailed("INCOMPLETE", text)
+            raise DefinitionsRefused(text, self.problems)
 
 
 class DefinitionsSource:
-    """A checked file. The constructor raises CommandFailed, and the methods QuorumqError."""
+    """A checked file. The constructor raises InvalidDefinitions, and the methods QuorumqError."""
 
     def __init__(
         self,
@@ -99,15 +102,15 @@ class DefinitionsSource:
         name: str,
         *,
         prunes: bool = False,
-        tell: Callable[[str], None] = _tell_bad_input,
         is_uploaded: bool = False,
     ) -> None:
-        """`tell` receives the errors of an invalid file, except the last, which is raised."""
         self._name = name
         self._prunes = prunes
         self._report = ImportReport()
         self._content: Definitions | ImportPlan
         try:
+            if is_uploaded:
+                limits.check_uploaded_json(data)
             if not _is_rabbitmq(data):
                 self._content = Definitions(data, None if is_uploaded else Path(name).parent)
             elif prunes:
@@ -116,15 +119,15 @@ class DefinitionsSource:
                 )
             else:
                 file = DefinitionsFile(data, None)
+                if is_uploaded:
+                    limits.check_uploaded_policies(sum(1 for _ in policies_in(file)))
                 self._content = ImportPlan(file, self._report, with_users=True)
                 if file.has_section("parameters"):  # Then it states all limits.
                     for change in self._content.virtual_hosts.values():
                         change.fields.extend(LIMITS.values())
         except InvalidDefinitions as error:
-            *others, last = (f"{name}: {line}" for line in str(error).splitlines())
-            for line in others:
-                tell(line)
-            raise failures.bad_input(last) from None
+            lines = (f"{name}: {line}" for line in str(error).splitlines())
+            raise InvalidDefinitions("\n".join(lines)) from None
 
     @classmethod
     def read(cls, file: BinaryIO, *, prunes: bool = False) -> DefinitionsSource:
@@ -134,11 +137,13 @@ class DefinitionsSource:
     def content(self) -> Definitions | ImportPlan:
         return self._content
 
-    async def compare(self, client: Client, selects: Selection = everything) -> Outcome:
+    async def compare(
+        self, client: Client, selects: Selection = everything, *, on_progress: OnProgress = _ignore
+    ) -> Outcome:
         planner = Planner(
             is_dry_run=True,
             may_lose=lambda _item: True,
-            on_progress=ProgressLines("checked"),
+            on_progress=on_progress,
             selects=selects,
         )
         outcome = await self._run(client, planner, None)
@@ -147,7 +152,12 @@ class DefinitionsSource:
         return outcome
 
     async def apply(
-        self, client: Client, trial: Outcome, *, accepted: Accepted = Accepted.AS_SHOWN
+        self,
+        client: Client,
+        trial: Outcome,
+        *,
+        accepted: Accepted = Accepted.AS_SHOWN,
+        on_progress: OnProgress = _ignore,
     ) -> Outcome:
         """Accepts the losses and removals of the trial. Other changes are estimated again."""
         losing = {item for item, _ in trial.planner.losses}
@@ -156,14 +166,14 @@ class DefinitionsSource:
             may_lose=lambda item: accepted is Accepted.ANYTHING or item in losing,
             accepted=accepted,
             shown=dict(trial.planner.shown),
-            on_progress=ProgressLines("made", len(trial.planner.changes)),
+            on_progress=on_progress,
             selects=trial.planner.selects,
         )
         planner.follow(trial.planner.schedule)
         return await self._run(client, planner, {item for item, _ in trial.planner.changes})
 
     async def apply_without_loss(self, client: Client) -> None:
-        """Serves a caller that cannot ask for a confirmation. Also raises CommandFailed."""
+        """Serves a caller that cannot ask for a confirmation. Also raises DefinitionsRefused."""
         trial = await self.compare(client)
         trial.refuse_losses()
         trial.raise_problems("nothing was changed")

@@ -48,19 +48,23 @@ class _ListenerKind(NamedTuple):
 
 
 _LISTENERS = {
-    "http": _ListenerKind("http.adapter:HttpAdapter", "HTTP API", "the HTTP API and the console"),
-    "sqs": _ListenerKind("sqs.listener:SqsServer", "SQS", "the Amazon SQS API"),
-    "kafka": _ListenerKind("kafka.server:KafkaServer", "Kafka", "the Kafka protocol", True),
-    "amqp": _ListenerKind("amqp10.server:AmqpPortServer", "AMQP", "AMQP 0-9-1 and 1.0"),
-    "redis": _ListenerKind("redis.server:RedisServer", "Redis", "Redis Streams"),
-    "openwire": _ListenerKind("activemq.openwire.server:OpenWireServer", "OpenWire", "OpenWire"),
-    "stomp": _ListenerKind("activemq.stomp.server:StompServer", "STOMP", "STOMP"),
-    "stomp_websocket": _ListenerKind(
-        "activemq.stomp.server:StompWebSocketServer", "WebSocket", "STOMP over WebSocket"
+    "http": _ListenerKind("server.http_port:HttpPort", "HTTP API", "the HTTP API and the console"),
+    "sqs": _ListenerKind("protocols.sqs.listener:SqsServer", "SQS", "the Amazon SQS API"),
+    "kafka": _ListenerKind(
+        "protocols.kafka.server:KafkaServer", "Kafka", "the Kafka protocol", True
     ),
-    "mqtt": _ListenerKind("mqtt.server:MqttServer", "MQTT", "MQTT"),
+    "amqp": _ListenerKind("protocols.amqp10.server:AmqpPortServer", "AMQP", "AMQP 0-9-1 and 1.0"),
+    "redis": _ListenerKind("protocols.redis.server:RedisServer", "Redis", "Redis Streams"),
+    "openwire": _ListenerKind(
+        "protocols.activemq.openwire.server:OpenWireServer", "OpenWire", "OpenWire"
+    ),
+    "stomp": _ListenerKind("protocols.activemq.stomp.server:StompServer", "STOMP", "STOMP"),
+    "stomp_websocket": _ListenerKind(
+        "protocols.activemq.stomp.server:StompWebSocketServer", "WebSocket", "STOMP over WebSocket"
+    ),
+    "mqtt": _ListenerKind("protocols.mqtt.server:MqttServer", "MQTT", "MQTT"),
     "mqtt_websocket": _ListenerKind(
-        "mqtt.server:MqttWebSocketServer", "MQTT WebSocket", "MQTT over WebSocket"
+        "protocols.mqtt.server:MqttWebSocketServer", "MQTT WebSocket", "MQTT over WebSocket"
     ),
 }
 
@@ -97,7 +101,7 @@ class OptionalListeners:
         for name, limit in self._limits.items():
             kind = _LISTENERS[name]
             accept_tls = None if tls is None else partial(tls.accept_api, port=kind.label)
-            server_class = pkgutil.resolve_name(f"node.protocols.{kind.server}")
+            server_class = pkgutil.resolve_name(f"node.{kind.server}")
             is_shared = self._is_worker and not kind.is_per_worker
             port = Port(limit, accept_tls, ProxyPolicy.of(parts.config, name), is_shared)
             self._adapters[name] = server_class(parts, port)

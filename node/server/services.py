@@ -8,7 +8,7 @@ built before it. The exception is dead-lettering; see `_build_dead_letters`.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from importlib import import_module
@@ -873,10 +873,15 @@ def _new_driver(api: BrokerApi, scheme: str) -> SourceDriver:
     """Imports the driver only now, so that an unused one costs nothing."""
     module, name = _DRIVERS[scheme]
     try:
-        driver: SourceDriver = getattr(import_module(f"node.protocols.sources.{module}"), name)(api)
+        sources = import_module(f"node.protocols.sources.{module}")
     except ModuleNotFoundError as error:
         text = (
             f"{scheme}:// needs the package {error.name}; install the extra `mirrors` on all nodes"
         )
         raise RequestRefused("FEATURE_NOT_ENABLED", text, feature="mirrors") from error
-    return driver
+    new_driver: Callable[..., SourceDriver] = getattr(sources, name)
+    if scheme == "amqp":  # It also copies the source's topology.
+        from node.definitions.callers.drains import import_topology
+
+        return new_driver(api, partial(import_topology, api))
+    return new_driver(api)

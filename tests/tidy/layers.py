@@ -135,12 +135,6 @@ EXCEPTIONS = {
     ("node.store.salvage.replicas",): ("cluster.salvaged",),
     # A salvage gives the groups that it finds a place in the catalog.
     ("node.store.salvage.catalog",): ("cluster.controller.apply_groups",),
-    # These have yet to be separated from the engine for definitions.
-    ("node.definitions",): ("click", "node.cli.definitions.display", "node.cli.framework"),
-    (
-        *_each("node.protocols.http.rabbitmq", "definitions users"),
-        *_each("node.protocols", "rabbitmq_json.access sources.drains.rabbitmq_management"),
-    ): ("node.definitions",),
     # The HTTP port serves the console's files.
     ("node.protocols.http",): ("node.console",),
 }
@@ -149,7 +143,7 @@ EXCEPTIONS = {
 LIBRARIES = {
     "cluster": "grpc google_crc32c",
     "node.cli": "click rich uvloop",
-    "node.definitions.parse.document": "yaml",
+    **dict.fromkeys(_each("node.definitions.parse", "document limits"), "yaml"),
     "node.store.objects": "boto3 botocore urllib3",
     "node.server": "grpc grpc_health prometheus_client structlog uvloop",
     "node.protocols.websocket": "wsproto",

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from node.base.field_text import enum_name
 from node.cli.framework.given_names import QUEUE_SUBSCRIPTION
-from node.cli.framework.output import Output, enum_name, shown, shown_name, shown_time
+from node.cli.framework.output import Output, shown, shown_name, shown_time
 from quorumq.v1.queues_pb2 import MessageAccount, RemovalCause
 
 # The columns of the balance, as (heading, field). The rare ones appear only if they are not zero.

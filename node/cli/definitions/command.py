@@ -4,21 +4,18 @@ from __future__ import annotations
 
 import json
 import sys
+from functools import partial
 from typing import TYPE_CHECKING, BinaryIO
 
 import click
 
-from node.cli.definitions.display import (
-    LATE_LOSS,
-    label,
-    omission_comments,
-    print_changes,
-    print_losses,
-)
+from node.cli.definitions.display import ProgressLines, print_changes, print_losses
+from node.cli.definitions.errors import as_failures
 from node.cli.framework import failures, option
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.namespaces import given_namespace
 from node.cli.framework.session import ask, change, confirm, current_output, run, yes_option
+from node.definitions.descriptions import LATE_LOSS, label, omission_comments
 from node.definitions.parse.document import dump
 from node.definitions.plan.planner import Accepted
 from node.definitions.plan.state import ClusterState
@@ -69,7 +66,8 @@ def diff(file: BinaryIO, prune: bool) -> int:
     """Show what `apply` would change. Exits with code 7 if there is anything."""
     trial = _compare(_read(file, prunes=prune))
     print_changes(trial.planner, current_output())
-    trial.raise_problems("the cluster differs from the file")
+    with as_failures():
+        trial.raise_problems("the cluster differs from the file")
     return failures.DRIFT if trial.planner.changes else failures.OK
 
 
@@ -100,7 +98,8 @@ def apply(
     try:
         trial = _compare(source)
         is_final = trial.is_refused_for_good
-        trial.raise_problems("nothing was changed")
+        with as_failures():
+            trial.raise_problems("nothing was changed")
         _confirm_losses(trial, yes=yes, confirms_empty=confirm_empty)
         if trial.planner.losses and not yes:
             _refuse_further_losses(source, trial)
@@ -115,13 +114,14 @@ def _read(file: BinaryIO, *, prunes: bool) -> DefinitionsSource:
     # This module is slow to import, and an export does not need it.
     from node.definitions.source import DefinitionsSource
 
-    return DefinitionsSource.read(file, prunes=prunes)
+    with as_failures():
+        return DefinitionsSource.read(file, prunes=prunes)
 
 
 def _refuse_further_losses(source: DefinitionsSource, shown: Outcome) -> None:
     """Compares again. The broker would refuse a greater loss too, but only after the changes
     that precede it."""
-    now = run(source.compare)
+    now = run(partial(source.compare, on_progress=ProgressLines("checked")))
     if now.exceeds(shown.lost_messages):
         print_losses(now.planner)
         text = "nothing was changed, because the file would delete more now than was shown"
@@ -130,15 +130,18 @@ def _refuse_further_losses(source: DefinitionsSource, shown: Outcome) -> None:
 
 def _make_changes(source: DefinitionsSource, trial: Outcome, *, yes: bool) -> None:
     accepted = Accepted.ANYTHING if yes else Accepted.AS_SHOWN
+    progress = ProgressLines("made", len(trial.planner.changes))
+    apply_file = partial(source.apply, trial=trial, accepted=accepted, on_progress=progress)
     try:
-        outcome = change(lambda client: source.apply(client, trial, accepted=accepted))
+        outcome = change(apply_file)
     except failures.CommandFailed as failure:
         failure.message += f"; {_REPEAT}"
         if failure.exit_code == failures.UNAVAILABLE:
             failure.exit_code = failures.OUTCOME_UNKNOWN
         raise
     print_changes(outcome.planner, current_output())
-    outcome.raise_problems("only the listed changes were made")
+    with as_failures():
+        outcome.raise_problems("only the listed changes were made")
 
 
 def _confirm_losses(trial: Outcome, *, yes: bool, confirms_empty: bool) -> None:
@@ -155,7 +158,7 @@ def _confirm_losses(trial: Outcome, *, yes: bool, confirms_empty: bool) -> None:
 
 
 def _compare(source: DefinitionsSource) -> Outcome:
-    trial = run(source.compare)
+    trial = run(partial(source.compare, on_progress=ProgressLines("checked")))
     for note in trial.notes:
         failures.warn(note)
     print_losses(trial.planner)

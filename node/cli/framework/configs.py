@@ -8,14 +8,10 @@ from typing import Any, TypeVar
 import click
 from google.protobuf.message import Message
 
-from node.base.config.values import ValueRefused, parse_bytes, parse_duration_ms, parse_number
-from node.cli.framework.output import enum_name
-from node.cli.framework.quantities import is_unlimited
+from node.base.config.field_values import field_value
 from node.cli.framework.session import pairs_option, parse_pairs
 
 F = TypeVar("F", bound=Callable[..., Any])
-
-_YES_OR_NO = {"yes": True, "true": True, "no": False, "false": False}
 
 
 def config_option(config: type[Message]) -> Callable[[F], F]:
@@ -35,7 +31,10 @@ def settings_given(
     for name, text in pairs:
         if name in values:
             raise click.BadParameter(f"{name} is given twice")
-        values[name] = field_value(_field_of(config, name), text)
+        try:
+            values[name] = field_value(_field_of(config, name), text)
+        except ValueError as error:
+            raise click.BadParameter(str(error)) from error
     return values
 
 
@@ -71,36 +70,3 @@ def _field_of(config: type[Message], name: str) -> Any:
         known = ", ".join(config.DESCRIPTOR.fields_by_name)
         raise click.BadParameter(f"there is no setting {name!r}, only {known}")
     return field
-
-
-def field_value(field: Any, text: str) -> int | str:
-    """Parses text by the type of a protobuf field, and by the unit in the field's name."""
-    if field.enum_type is not None:
-        for value in field.enum_type.values:
-            if enum_name(field.enum_type, value.number) == text.upper().replace("-", "_"):
-                return int(value.number)
-        names = (enum_name(field.enum_type, value.number) for value in field.enum_type.values[1:])
-        raise click.BadParameter(f"{field.name} is one of {', '.join(names)}, not {text!r}")
-    if field.type == field.TYPE_STRING:
-        return text
-    if field.type == field.TYPE_BOOL:
-        if text.lower() not in _YES_OR_NO:
-            raise click.BadParameter(f"{field.name} is yes or no, not {text!r}")
-        return _YES_OR_NO[text.lower()]
-    if is_unlimited(field.name, text):
-        return 0
-    words = field.name.split("_")
-    if "bytes" in words:
-        parser = parse_bytes
-    elif "ms" in words:
-        parser = parse_duration_ms
-    else:
-        parser = parse_number
-    least = -(1 << 31) if field.type == field.TYPE_INT32 else 0
-    try:
-        number = parser(least)(text)
-    except ValueRefused as error:
-        raise click.BadParameter(f"{field.name}: {error}") from error
-    if field.type == field.TYPE_UINT32 and number >= 1 << 32:
-        raise click.BadParameter(f"{field.name}: {text} is above {(1 << 32) - 1}")
-    return number

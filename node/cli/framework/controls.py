@@ -11,8 +11,9 @@ import click
 
 from node.base.config.values import ValueRefused, parse_duration_ms
 from node.base.control_text import described_limit, described_pause
+from node.base.field_text import UNLIMITED
 from node.cli.framework.output import as_dict, shown
-from node.cli.framework.quantities import UNLIMITED, shown_time
+from node.cli.framework.quantities import shown_time
 from node.cli.framework.session import current_output
 from node.store.metadata.topics.delivery_controls import control_violations
 from quorumq.v1.admin_pb2 import SubscriptionConfig

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 import click
 
 from node.base.config.values import ValueRefused, parse_bytes, parse_duration_ms
-from node.cli.framework.quantities import is_unlimited
+from node.base.field_text import is_unlimited
 
 F = TypeVar("F", bound=Callable[..., Any])
 

@@ -15,9 +15,9 @@ from math import isfinite
 from typing import Any, Generic, TypeVar
 
 import click
-from google.protobuf.descriptor import EnumDescriptor
 from google.protobuf.message import Message
 
+from node.base.field_text import enum_name, printable
 from node.base.rpc.readable_names import readable
 from node.cli.framework.quantities import shown_bytes as shown_bytes
 from node.cli.framework.quantities import shown_quantity
@@ -70,16 +70,6 @@ def _plain(field: Any, value: Any) -> Any:
     if field.enum_type is not None:
         return enum_name(field.enum_type, value)
     return value
-
-
-def enum_name(enum: EnumDescriptor, number: int) -> str:
-    """Returns the name without its prefix, such as ACTIVE for NODE_STATE_ACTIVE."""
-    value = enum.values_by_number.get(number)
-    if value is None:
-        return str(number)
-    # NodeState becomes NODE_STATE.
-    prefix = "".join(f"_{c}" if c.isupper() else c.upper() for c in enum.name).lstrip("_")
-    return value.name.removeprefix(f"{prefix}_")
 
 
 def record_dict(record: Record | ConsumedRecord) -> dict[str, Any]:
@@ -330,19 +320,11 @@ def shown(value: object) -> str:
         return ", ".join(f"{key} {text}" for key, text in fields)
     if isinstance(value, bytes):
         return _shown_data(value)
-    return _printable(str(value))
+    return printable(str(value))
 
 
 def _shown_data(data: bytes) -> str:
     try:
-        return _printable(data.decode())
+        return printable(data.decode())
     except UnicodeDecodeError:
         return f"base64:{base64.b64encode(data).decode()}"
-
-
-def _printable(text: str) -> str:
-    """Quotes and escapes the text as JSON does, if it has unprintable characters."""
-    if text.isprintable():
-        return text
-    quoted = json.dumps(text, ensure_ascii=False)  # leaves some control characters as they are
-    return "".join(c if c.isprintable() else json.dumps(c)[1:-1] for c in quoted)

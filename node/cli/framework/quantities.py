@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import datetime
 
+from node.base.field_text import OPTIONAL_LIMITS, UNLIMITED
 from node.base.units import shown_bytes as shown_bytes
 from node.base.units import shown_duration
 
@@ -16,18 +17,11 @@ _TIME_ENDINGS = ("_at_ms", "timestamp_ms", "_time_ms", "until_ms", "now_ms")
 _OFFSET_WORDS = frozenset(("offset", "position", "floor"))
 # These fields are measured, so they are rounded. Other durations are settings.
 _MEASURED = frozenset(("oldest", "silent", "remaining", "age", "skew", "uptime"))
-# In these fields, 0 removes the limit. In others, such as length_max, it is the strictest one.
-_OPTIONAL_LIMITS = (
-    *("retention_ms", "retention_bytes", "local_retention_ms", "local_retention_bytes"),
-    *("dedup_window_ms", "failed_attempts_max", "lease_ms", "lease_total_ms_max", "idle_expiry_ms"),
-    *("consumer_prefetch", "channel_prefetch"),
-)
-UNLIMITED = "unlimited"  # One word, like the 0, so that the later columns keep their numbers.
 
 
 def shown_quantity(field: str, value: int) -> str | None:
     """Returns None for a plain number, which has no unit and is not an offset."""
-    if value == 0 and field in _OPTIONAL_LIMITS:
+    if value == 0 and field in OPTIONAL_LIMITS:
         return UNLIMITED
     words = field.split("_")
     if words[-1] in _OFFSET_WORDS:
@@ -39,11 +33,6 @@ def shown_quantity(field: str, value: int) -> str | None:
     if "bytes" in words:
         return _shown_size(value) + ("/s" if "per" in words else "")
     return None
-
-
-def is_unlimited(field: str | None, text: object) -> bool:
-    """Returns whether a user has typed the word that a table shows for a 0 in this field."""
-    return text == UNLIMITED and field in _OPTIONAL_LIMITS
 
 
 def shown_time(ms: int) -> str:

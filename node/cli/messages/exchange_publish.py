@@ -11,11 +11,11 @@ from typing import Any
 import click
 
 from cluster.tasks import TaskGroup
+from node.base.field_text import enum_name
 from node.cli.completion import complete_exchange
 from node.cli.framework import failures, option, typed_pairs
 from node.cli.framework.namespaces import namespace_option
 from node.cli.framework.numbers import Milliseconds, lifetime_option
-from node.cli.framework.output import enum_name
 from node.cli.framework.session import change, current_output, failed, pairs_option
 from node.cli.messages.lines import encoding_option, lines
 from quorumq import Client, QuorumqError

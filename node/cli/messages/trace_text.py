@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from node.base.field_text import enum_name
 from node.base.records.headers import names_sns_topic
 from node.base.units import shown_duration
 from node.cli.activity.accounts import cause_name
 from node.cli.framework.given_names import QUEUE_SUBSCRIPTION
-from node.cli.framework.output import enum_name, shown, shown_bytes, shown_name, shown_time
+from node.cli.framework.output import shown, shown_bytes, shown_name, shown_time
 from quorumq.v1 import admin_pb2 as pb
 
 _RANGES_MAX = 10

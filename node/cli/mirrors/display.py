@@ -10,11 +10,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+from node.base.field_text import enum_name
 from node.base.impact_text import described_loss
 from node.base.units import shown_duration
 from node.cli.framework import failures
 from node.cli.framework.impacts import print_losses
-from node.cli.framework.output import Output, as_dict, enum_name, shown, shown_name, shown_time
+from node.cli.framework.output import Output, as_dict, shown, shown_name, shown_time
 from quorumq.v1 import mirrors_pb2 as pb
 from quorumq.v1.policies_pb2 import PolicyImpact
 

@@ -12,11 +12,12 @@ import click
 from node.api.admin.problems.cluster import is_down
 from node.api.admin.problems.model import CRITICAL, NOTICE, WARNING
 from node.base.config.values import ValueRefused, parse_endpoint
+from node.base.field_text import enum_name
 from node.base.units import shown_duration
 from node.cli.completion import complete_topic
 from node.cli.framework import failures, option
 from node.cli.framework.groups import CommandGroup
-from node.cli.framework.output import Output, as_dict, enum_name, shown, shown_bytes, table
+from node.cli.framework.output import Output, as_dict, shown, shown_bytes, table
 from node.cli.framework.session import (
     change,
     confirm,

@@ -27,6 +27,7 @@ from node.base.config.standalone import STANDARD_PORTS
 from node.base.config.values import ValueRefused, parse_endpoint
 from node.base.encryption.key_file import create_key_file
 from node.base.system_calls import port_lock
+from node.cli.definitions.errors import as_failures
 from node.cli.framework import failures, option
 from node.cli.framework.session import failed, pairs_option, parse_pairs
 from node.cli.framework.standard_streams import OutputClosed
@@ -173,7 +174,8 @@ def command(
     if definitions is not None:
         from node.definitions.source import DefinitionsSource  # It imports most of the broker.
 
-        source = DefinitionsSource.read(definitions)
+        with as_failures():
+            source = DefinitionsSource.read(definitions)
     try:
         with dev_directory.locked_directory(data_dir) as directory:
             layout = dev_directory.resolve_layout(
@@ -377,7 +379,8 @@ class DevSupervisor:
     async def _apply(self, definitions: DefinitionsSource) -> None:
         try:
             async with connect_as_root(self._nodes) as client:
-                await definitions.apply_without_loss(client)
+                with as_failures():
+                    await definitions.apply_without_loss(client)
         except QuorumqError as error:
             raise failed(error, changes=True) from error
 

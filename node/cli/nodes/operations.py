@@ -8,8 +8,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 from cluster.tasks import TaskGroup
+from node.base.field_text import enum_name
 from node.cli.framework import failures, option
-from node.cli.framework.output import as_dict, enum_name, shown, shown_name, shown_time
+from node.cli.framework.output import as_dict, shown, shown_name, shown_time
 from node.cli.framework.session import change, current_output
 from node.cli.nodes.transfers import describe_catch_ups
 from quorumq import Client, QuorumqError

@@ -22,6 +22,7 @@ from node.base.config.standalone import (
     names_default_user,
 )
 from node.base.startup import using_folder
+from node.cli.definitions.errors import as_failures
 from node.cli.framework import failures
 from node.store.storage import standalone
 from node.store.storage.standalone import DefaultUserState
@@ -29,7 +30,7 @@ from quorumq import QuorumqError
 
 if TYPE_CHECKING:
     from node.cli.nodes.default_user import DefaultUser
-    from node.cli.nodes.start_definitions import StartDefinitions
+    from node.definitions.standalone.start import StartDefinitions
     from node.server.set_up import SetUpParts
     from quorumq import Client
 
@@ -50,7 +51,8 @@ class StandaloneSetup:
         standalone.claim(config.data_dir)
         self._mark = standalone.read_mark(config.data_dir)
         self._user = self._read_user(environment) if names_default_user(environment) else None
-        self._definitions = self._read_definitions(file, environment.get(DEFINITIONS, ""))
+        with as_failures():
+            self._definitions = self._read_definitions(file, environment.get(DEFINITIONS, ""))
 
     def _read_user(self, environment: Mapping[str, str]) -> DefaultUser | None:
         from node.cli.nodes.default_user import DefaultUser
@@ -66,7 +68,7 @@ class StandaloneSetup:
     def _read_definitions(self, file: Path | None, text: str) -> StartDefinitions | None:
         if file is None and not text:
             return None
-        from node.cli.nodes.start_definitions import StartDefinitions  # It is slow to import.
+        from node.definitions.standalone.start import StartDefinitions  # It is slow to import.
 
         if file is None:
             return StartDefinitions(
@@ -82,16 +84,26 @@ class StandaloneSetup:
         if self._user is not None:
             await self._set_up_user(self._user, node, client)
         if self._definitions is not None:
-            default_user = self._user.name if self._user else ""
-            await self._definitions.apply(
-                node, client, is_first_start=is_first_start, default_user=default_user
-            )
+            await self._apply_definitions(self._definitions, node, client)
         else:
             standalone.record_no_definitions(node.folder)
         if is_first_start:
             with using_folder(self._config.data_dir):
                 self._write_mark(replace(self._mark, is_new=False))
         self._describe_node()
+
+    async def _apply_definitions(
+        self, definitions: StartDefinitions, node: SetUpParts, client: Client
+    ) -> None:
+        default_user = self._user.name if self._user else ""
+        try:
+            with as_failures("CONFIG"):
+                await definitions.apply(
+                    node, client, is_first_start=self._mark.is_new, default_user=default_user
+                )
+        except QuorumqError as error:
+            text = f"cannot apply {definitions.name}: {error}"
+            raise failures.CommandFailed(error.reason, text, exit_code=failures.OTHER) from None
 
     async def _set_up_user(self, user: DefaultUser, node: SetUpParts, client: Client) -> None:
         """A volume that has run without any user still counts as empty."""

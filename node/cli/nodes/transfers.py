@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import click
 
+from node.base.field_text import UNLIMITED
 from node.base.units import shown_duration
 from node.cli.framework import option
 from node.cli.framework.numbers import ByteRate
 from node.cli.framework.output import as_dict, shown_bytes, shown_name, table
-from node.cli.framework.quantities import UNLIMITED, shown_quantity
+from node.cli.framework.quantities import shown_quantity
 from node.cli.framework.session import current_output, run
 from quorumq import Client
 from quorumq.v1 import admin_pb2 as pb

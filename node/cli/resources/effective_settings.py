@@ -6,8 +6,9 @@ from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from typing import Any, NamedTuple, TypeVar
 
+from node.base.field_text import enum_name
 from node.cli.framework import failures
-from node.cli.framework.output import as_dict, enum_name, shown, shown_field, table
+from node.cli.framework.output import as_dict, shown, shown_field, table
 from node.cli.framework.session import current_output, current_settings, run
 from quorumq import Client, QuorumqError
 from quorumq.v1 import policies_pb2 as pb

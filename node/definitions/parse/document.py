@@ -14,20 +14,20 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-import click
 import yaml
 from google.protobuf.message import Message
 
+from node.base.config.field_values import field_value
+from node.base.field_text import enum_name
 from node.base.rpc.errors import RequestRefused
-from node.cli.framework.configs import field_value
-from node.cli.framework.output import enum_name
+from node.definitions.parse.limits import LOCAL_FILE, Limits, check_yaml
 from node.definitions.rabbitmq.definitions import FILE_BYTES_MAX
 from node.protocols.rabbitmq_json.items import InvalidDefinitions
 
 Document = dict[str, Any]
 
-_DEPTH_MAX = 40
-_EXPANDED_NODES_MAX = 10_000_000
+_WARNINGS_MAX = 1_000
+_STEP_LENGTH_MAX = 100  # Errors abbreviate longer names.
 _LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 # The first alternative skips an escaped backslash, which must not be taken to begin an escape.
 _SURROGATE_PAIR = re.compile(r"\\\\|(\\ud[89ab][0-9a-f]{2}\\ud[c-f][0-9a-f]{2})", re.IGNORECASE)
@@ -46,13 +46,20 @@ class Value:
     All values of a file share one list of `warnings`.
     """
 
-    def __init__(self, node: Any, path: str, warnings: list[str]) -> None:
+    __slots__ = ("_node", "_parent", "_step", "warnings")
+
+    def __init__(self, node: Any, parent: Value | None = None, step: str = "") -> None:
         self._node = node
-        self._path = path
-        self.warnings = warnings
+        self._parent = parent
+        self._step = step  # from the parent, such as `[3]` or `.name`
+        self.warnings: list[str] = [] if parent is None else parent.warnings
 
     def _child(self, node: Any, step: str = "") -> Value:
-        return Value(node, (self._path + step).removeprefix("."), self.warnings)
+        return Value(node, self, step[:_STEP_LENGTH_MAX])
+
+    @property
+    def _path(self) -> str:
+        return "" if self._parent is None else (self._parent._path + self._step).removeprefix(".")
 
     @property
     def line(self) -> int:
@@ -77,7 +84,7 @@ class Value:
     @contextmanager
     def blamed(self, *kinds: type[Exception]) -> Iterator[None]:
         """Reports a validation error from within the block at this value's line."""
-        kinds = (ValueError, click.BadParameter, *kinds)
+        kinds = (ValueError, *kinds)
         try:
             yield
         except RequestRefused as refused:
@@ -136,7 +143,8 @@ class Value:
             return json.loads(text.lower())
         # `no`, `007` and `+49301234` are as likely to be meant as text.
         advice = "quote it, or write true, false or a plain decimal number"
-        self.warnings.append(str(self.error(f"is read as text; {advice}")))
+        if len(self.warnings) < _WARNINGS_MAX:
+            self.warnings.append(str(self.error(f"is read as text; {advice}")))
         return text
 
     def _may_be_number_or_boolean(self) -> bool:
@@ -205,7 +213,7 @@ class Fields:
     def finish(self) -> None:
         """Raises InvalidDefinitions if any field has not been taken."""
         for name, value in self._untaken.items():
-            similar = difflib.get_close_matches(name, self._known, n=1)
+            similar = difflib.get_close_matches(name[:_STEP_LENGTH_MAX], self._known, n=1)
             hint = f"did you mean {similar[0]}?" if similar else f"use {', '.join(self._known)}"
             raise value.error(f"is unknown; {hint}")
 
@@ -245,14 +253,14 @@ def _shown(field: Any, value: Any) -> object:
     return value
 
 
-def parse(data: bytes) -> Value:
+def parse(data: bytes, limits: Limits = LOCAL_FILE) -> Value:
     """Returns the root value. Errors never quote the file, which may hold a secret by mistake."""
     text = _decoded(data)
     if text.lstrip().startswith("{"):  # YAML lacks JSON's escapes for characters such as emoji.
         text = _SURROGATE_PAIR.sub(_unescaped_pair, text)
     try:
-        _check_size(text)
-        roots = [Value(node, "", []) for node in yaml.compose_all(text, _LOADER)]
+        check_yaml(yaml.parse(text, _LOADER), limits)
+        roots = [Value(node) for node in yaml.compose_all(text, _LOADER)]
     except yaml.MarkedYAMLError as error:
         raise _syntax_error(error, text) from None
     except yaml.reader.ReaderError as error:
@@ -288,24 +296,6 @@ def _decoded(data: bytes) -> str:
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         raise InvalidDefinitions(f"line {line} is not valid Unicode; save it as UTF-8") from None
-
-
-def _check_size(text: str) -> None:
-    """Deep nesting would overflow the parser's stack, and aliases can multiply without bound."""
-    sizes: dict[str, int] = {}  # The number of values that each anchor stands for.
-    open_collections: list[tuple[str, int]] = []  # Each with its anchor, and `count` at its start.
-    count = 0  # The values so far, with all aliases expanded.
-    for event in yaml.parse(text, _LOADER):
-        count += sizes.get(event.anchor, 1) if isinstance(event, yaml.AliasEvent) else 1
-        if isinstance(event, yaml.CollectionStartEvent):
-            open_collections.append((event.anchor, count))
-            sizes[event.anchor] = _EXPANDED_NODES_MAX  # until it ends, so it cannot contain itself
-        elif isinstance(event, yaml.CollectionEndEvent):
-            anchor, count_at_start = open_collections.pop()
-            sizes[anchor] = count - count_at_start
-        if len(open_collections) > _DEPTH_MAX or count > _EXPANDED_NODES_MAX:
-            limits = f"{_DEPTH_MAX} levels or {_EXPANDED_NODES_MAX:,} values"
-            raise InvalidDefinitions(f"line {event.start_mark.line + 1}: more than {limits}")
 
 
 def dump(document: Document) -> str:

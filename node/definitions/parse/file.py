@@ -13,6 +13,7 @@ from typing import Any
 
 from node.api.auth.messages import PASSWORD_BYTES_MAX, PASSWORD_BYTES_MIN
 from node.api.exchanges import sns_bindings
+from node.definitions.parse import limits
 from node.definitions.parse import sections as s
 from node.definitions.parse.document import Fields, Value, parse
 from node.definitions.plan.planner import Item
@@ -32,15 +33,17 @@ class Definitions:
     """The items of a file. The constructor raises InvalidDefinitions, with one error per line.
 
     Files with passwords are relative to `directory`. Without one, the definitions come from
-    another machine, and must not make this one read its files or variables.
+    another machine, and must not make this one read its files or variables. They also have lower
+    limits (limits.py).
     """
 
     def __init__(self, data: bytes, directory: Path | None) -> None:
         self.sections: dict[s.Section, dict[Item, Any]] = {}  # only those that the file has
         self.lines: dict[Item, int] = {}  # The line number of each definition.
         self._directory = directory
-        self._errors: list[InvalidDefinitions] = []
-        root = Fields(parse(data))
+        self._errors: list[str] = []  # the first ones
+        self._error_count = 0
+        root = Fields(parse(data, limits.UPLOAD if directory is None else limits.LOCAL_FILE))
         self.warnings = root.value.warnings
         listed = root.take("namespaces")
         self.namespaces = {_namespace(one) for one in listed.one_or_more()} if listed else set()
@@ -68,24 +71,31 @@ class Definitions:
     def of(self, section: s.Section) -> dict[Item, Any]:
         return self.sections.get(section, {})
 
+    def _add_error(self, error: InvalidDefinitions) -> None:
+        self._error_count += 1
+        if self._error_count <= _ERRORS_SHOWN:
+            self._errors.append(str(error))
+
     def _raise_errors(self) -> None:
-        errors = list(map(str, self._errors))
-        if len(errors) > _ERRORS_SHOWN:
-            errors[_ERRORS_SHOWN:] = [f"and {len(errors) - _ERRORS_SHOWN:,} more errors"]
-        if errors:
-            raise InvalidDefinitions("\n".join(errors))
+        if self._error_count > _ERRORS_SHOWN:
+            self._errors.append(f"and {self._error_count - _ERRORS_SHOWN:,} more errors")
+        if self._errors:
+            raise InvalidDefinitions("\n".join(self._errors))
 
     def _read_section(self, section: s.Section, value: Value) -> None:
         self.sections[section] = {}
-        for entry in value.items():
+        entries = value.items()
+        if section is s.POLICIES and self._directory is None:
+            limits.check_uploaded_policies(len(entries))
+        for entry in entries:
             try:
                 self._read_item(section, entry)
             except InvalidDefinitions as error:
-                self._errors.append(error)
+                self._add_error(error)
         if section.rows.limit:
             count_max, noun = section.rows.limit
             if len(self.sections[section]) > count_max:
-                self._errors.append(value.error(f"a cluster can have {count_max:,} {noun}"))
+                self._add_error(value.error(f"a cluster can have {count_max:,} {noun}"))
 
     def _read_item(self, section: s.Section, value: Value) -> None:
         fields = Fields(value)
@@ -122,8 +132,8 @@ class Definitions:
             raise source.error("must be {env: VARIABLE} or {file: PATH}, not the password itself")
         size = len(password.encode(errors="replace"))
         if "\n" in password or not PASSWORD_BYTES_MIN <= size <= PASSWORD_BYTES_MAX:
-            limits = f"{PASSWORD_BYTES_MIN} to {PASSWORD_BYTES_MAX} bytes"
-            raise source.error(f"must be one line of {limits}")
+            allowed = f"{PASSWORD_BYTES_MIN} to {PASSWORD_BYTES_MAX} bytes"
+            raise source.error(f"must be one line of {allowed}")
         return password
 
 

@@ -30,7 +30,7 @@ from node.api.exchanges import sns_bindings
 from node.api.exchanges.topology_listing import stored_bindings, stored_exchange
 from node.api.policy_rules import check_policy
 from node.api.virtual_host_rules import check_host
-from node.cli.framework.configs import field_value
+from node.base.config.field_values import field_value
 from node.definitions.parse import resource_forms as resources
 from node.definitions.parse.document import Document, Fields, Value, written
 from node.definitions.parse.resource_forms import named, named_topic, optional, read_namespace

@@ -28,7 +28,9 @@ from node.protocols.amqp import arguments as amqp
 from node.protocols.amqp.record_headers import headers_of
 from node.protocols.amqp.vhosts import namespace_of
 from node.protocols.rabbitmq_json.access import (
+    PASSWORD_ADVICE,
     TranslatedPermission,
+    UnusablePassword,
     password_hash_of,
     restricts_routing_keys,
     translate_permission,
@@ -303,7 +305,12 @@ class ImportPlan:
             except RequestRefused as error:
                 report.skip(item, f"{error}.", EDIT_ADVICE)
                 continue
-            self.users.append(PlannedUser(item, password_hash_of(item, user, report)))
+            try:
+                password_hash = password_hash_of(item.name, user)
+            except UnusablePassword as error:
+                report.note(item, str(error), PASSWORD_ADVICE)
+                password_hash = ""
+            self.users.append(PlannedUser(item, password_hash))
             if user.table("limits"):
                 report.note(item, "Limits are not imported.", _QUOTA_ADVICE)
             if user.fields.get("tags"):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from functools import partial
 
 from aiohttp import web
@@ -14,11 +15,12 @@ from node.protocols.connection.server import ServerParts
 from node.protocols.http.administration import administration_endpoints
 from node.protocols.http.amqp_publishing import amqp_publish_endpoint
 from node.protocols.http.connection import ApiConnection, route_if_shallow
-from node.protocols.http.definitions import DefinitionsEndpoints
+from node.protocols.http.exchange import JsonEndpoint
 from node.protocols.http.openapi import openapi_endpoint
 from node.protocols.http.pipeline import RequestPipeline
 from node.protocols.http.producing import produce_endpoint
 from node.protocols.http.queues import QueueEndpoints
+from node.protocols.http.rabbitmq.call import Handler
 from node.protocols.http.rabbitmq.routes import ManagementApi
 from node.protocols.http.reading import read_endpoint
 from node.protocols.http.server import HttpServer
@@ -28,7 +30,14 @@ from node.protocols.http.sessions import BrowserSessions
 class HttpAdapter(HttpServer):
     """Serves the JSON API, RabbitMQ's management API and the console on one port."""
 
-    def __init__(self, node: ServerParts, port: Port) -> None:
+    def __init__(
+        self,
+        node: ServerParts,
+        port: Port,
+        console_endpoints: Iterable[JsonEndpoint],
+        import_definitions: Handler,
+    ) -> None:
+        """The caller provides the handlers that need the engine for definitions, a higher layer."""
         super().__init__(
             "http",
             node,
@@ -40,13 +49,13 @@ class HttpAdapter(HttpServer):
         api = node.api
         sessions = BrowserSessions(node)
         self._tasks = TaskGroup("http", on_failure=node.on_failure)
-        self._pipeline = RequestPipeline(self, sessions, ManagementApi(self))
+        self._pipeline = RequestPipeline(self, sessions, ManagementApi(self, import_definitions))
         endpoints = (
             produce_endpoint(api),
             read_endpoint(api),
             *QueueEndpoints(api, self._tasks).endpoints(),
             amqp_publish_endpoint(api),
-            *DefinitionsEndpoints(api).endpoints(),
+            *console_endpoints,
             *sessions.endpoints(),
             *administration_endpoints(api),
             openapi_endpoint(node.version),

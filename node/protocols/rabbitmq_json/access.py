@@ -14,7 +14,6 @@ from typing import NamedTuple
 from node.api.auth.imported_hashes import DIGEST_BYTES, SALT_BYTES, SaltedHash
 from node.api.names import escape, unescape
 from node.api.provisioning.acl_order import covers
-from node.definitions.rabbitmq.report import ImportItem, ImportReport
 from node.protocols.rabbitmq_json.items import Definition
 from quorumq.security import ACTIONS
 from quorumq.v1.security_pb2 import AclEntry
@@ -140,25 +139,27 @@ def _covers(patterns: list[str], other: str) -> bool:
     return any(covers(pattern, other) for pattern in patterns)
 
 
-def password_hash_of(item: ImportItem, user: Definition, report: ImportReport) -> str:
-    """Returns an empty string if the user has no password, or one that cannot be imported."""
+class UnusablePassword(Exception):
+    """Reports, in a sentence, why a user's password is not taken over."""
+
+
+def password_hash_of(name: str, user: Definition) -> str:
+    """Returns an empty string if the user has no password. Raises UnusablePassword."""
     if encoded := user.get("password_hash", str, ""):
         module = user.get("hashing_algorithm", str, "")
         algorithm = module.lower().removeprefix("rabbit_password_hashing_") or _algorithm(encoded)
         try:
             hashed = SaltedHash.parse(f"{algorithm}:{encoded}")
         except ValueError as error:
-            report.note(item, f"The password is not imported: its hash {error}.", PASSWORD_ADVICE)
-            return ""
+            raise UnusablePassword(f"The password is not imported: its hash {error}.") from None
     else:
         salt = secrets.token_bytes(SALT_BYTES)
         hashed = SaltedHash.of(user.get("password", str, ""), "sha256", salt)
     if hashed == SaltedHash.of("", hashed.algorithm, hashed.salt):
         return ""
-    if item.name == "guest" and hashed == SaltedHash.of("guest", hashed.algorithm, hashed.salt):
+    if name == "guest" and hashed == SaltedHash.of("guest", hashed.algorithm, hashed.salt):
         problem = "The default password is not imported, because RabbitMQ limits it to loopback."
-        report.note(item, problem, PASSWORD_ADVICE)
-        return ""
+        raise UnusablePassword(problem)
     return hashed.text()
 
 

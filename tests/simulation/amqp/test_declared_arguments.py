@@ -12,7 +12,7 @@ from node.messaging.routing.topology import RoutingTopology
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.properties import BasicProperty, join_properties
 from node.protocols.amqp.tables import EpochSeconds
-from node.protocols.http.adapter import HttpAdapter
+from node.server.http_port import HttpPort
 from quorumq.errors import AlreadyExists, InvalidRequest
 from quorumq.v1.queues_pb2 import DEAD_LETTER_STRATEGY_AT_LEAST_ONCE, QueueConfig
 from tests.conformance.delivery_backends import ClusterBackend
@@ -51,7 +51,7 @@ async def with_clients(cluster):
 async def api(cluster, method, path, document=None, *, status="20"):
     """Calls the management API, and returns the body of a response whose status begins so."""
     node = cluster.nodes[1]
-    adapter = HttpAdapter(server_parts(node, node.broker), NO_PORT)
+    adapter = HttpPort(server_parts(node, node.broker), NO_PORT)
     await adapter._runner.setup()
     body = json.dumps(document) if document else ""
     head = f"{method} /api/{path} HTTP/1.0\r\nHost: localhost\r\nContent-Length: {len(body)}"

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import quorumq
 from node.api.auth.options import AuthMode, SecurityOptions
-from node.cli.definitions.display import label
+from node.definitions.descriptions import label
 from node.definitions.parse.document import dump
 from node.definitions.plan.state import ClusterState
 from node.definitions.source import DefinitionsSource

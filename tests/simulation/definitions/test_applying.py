@@ -7,7 +7,7 @@ import os
 import pytest
 
 from node.api.provisioning.acl_order import AclStep
-from node.cli.framework.failures import CommandFailed
+from node.definitions.errors import DefinitionsRefused
 from node.definitions.parse.sections import SECTIONS
 from node.definitions.source import DefinitionsSource
 from quorumq.errors import PermissionDenied
@@ -122,7 +122,7 @@ async def test_one_impossible_item_prevents_all_changes(root):
         (found,) = (await source.compare(root.client)).problems
         assert found.startswith("file: line 2: ")
         assert problem in found
-        with pytest.raises(CommandFailed):
+        with pytest.raises(DefinitionsRefused):
             await source.apply_without_loss(root.client)
     assert await root.client.security.list_users() == []
 

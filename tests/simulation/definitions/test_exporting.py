@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from node.cli.backup.errors import BackupFailed
-from node.cli.definitions.display import omission_comments
+from node.definitions.descriptions import omission_comments
 from node.definitions.parse.document import dump
 from node.definitions.plan.planner import Item
 from node.definitions.plan.state import ClusterState

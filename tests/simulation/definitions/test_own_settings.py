@@ -7,7 +7,7 @@ import pytest
 
 from node.base.rpc.provisioning_methods import PUT_RESOURCE
 from node.cli.definitions import command
-from node.cli.framework.failures import CommandFailed
+from node.definitions.errors import DefinitionsRefused
 from node.definitions.source import DefinitionsSource
 from quorumq.errors import FailedPrecondition
 from tests.simulation.definitions.harness import as_root
@@ -37,7 +37,7 @@ async def check_refused(root, old, new, count):
         stdin.isatty.return_value = False
         with pytest.raises(click.UsageError, match="needs --yes"):
             command._confirm_losses(trial, yes=False, confirms_empty=False)
-    with pytest.raises(CommandFailed):
+    with pytest.raises(DefinitionsRefused):
         await DefinitionsSource(new.encode(), "file").apply_without_loss(root.client)
     ((_, change),) = trial.planner.changes
     (request,) = change.requests

@@ -2,7 +2,7 @@
 
 import pytest
 
-from node.cli.framework.failures import CommandFailed
+from node.definitions.errors import DefinitionsRefused
 from node.definitions.source import DefinitionsSource
 from tests.simulation.definitions.harness import Operator, as_root
 from tests.simulation.mirrors.harness import two_sites
@@ -33,7 +33,7 @@ async def test_what_can_still_receive_a_message_is_not_removed_without_a_confirm
     for text, section in FILES.items():
         await root.apply(text)
         pruning = pruning_of(section)
-        with pytest.raises(CommandFailed):
+        with pytest.raises(DefinitionsRefused):
             await pruning.apply_without_loss(root.client)
         assert await root.drift(text) == set()
         trial = await pruning.compare(root.client)
@@ -61,7 +61,7 @@ async def test_a_standby_follows_the_pruning_of_its_source_and_refuses_its_own(s
     await standby.mirror()
     await standby.caught_up()
     pruning = DefinitionsSource(nothing.encode(), "file", prunes=True)
-    with pytest.raises(CommandFailed):
+    with pytest.raises(DefinitionsRefused):
         await pruning.apply_without_loss(standby.client)
     assert "while a mirror" in (await pruning.compare(standby.client)).problems[0]
 

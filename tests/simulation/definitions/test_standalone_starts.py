@@ -17,9 +17,10 @@ from node.base.background.timing import poll_until
 from node.base.encryption.keys import Key, Keyring
 from node.base.node_warnings import NodeWarnings
 from node.base.rpc.provisioning_methods import COMPARE_PASSWORD
-from node.cli.framework.failures import CommandFailed
-from node.cli.nodes import start_definitions
+from node.definitions.errors import DefinitionsRefused
 from node.definitions.plan.kinds import ResourceKind
+from node.definitions.standalone.start import StartDefinitions
+from node.protocols.rabbitmq_json.items import InvalidDefinitions
 from node.server.set_up import SetUpParts
 from node.store.storage.data_key import DataKey
 from node.v1.provisioning_pb2 import ComparePasswordRequest
@@ -58,14 +59,14 @@ class Volume(logging.Handler):
         self.warnings = NodeWarnings()
         catalog = self._root.cluster.nodes[1].broker.catalog
         parts = SetUpParts(None, catalog, self.folder, self.warnings, self._tasks)
-        given = start_definitions.StartDefinitions("file", text.encode(), is_first_start=is_first)
+        given = StartDefinitions("file", text.encode(), is_first_start=is_first)
         await given.apply(parts, self._root.client, is_first_start=is_first, **options)
         return self.log
 
 
 @asynccontextmanager
 async def new_volume(root):
-    logger = start_definitions.logger
+    logger = logging.getLogger("node.definitions")
     with tempfile.TemporaryDirectory() as path:
         async with TaskGroup("starts") as tasks:
             volume = Volume(root, Path(path), tasks)
@@ -372,7 +373,7 @@ async def test_only_the_first_start_fails(root):
     refused = "topics: [{name: wide, replication_factor: 3}]"
     async with new_volume(root) as volume:
         for text in (invalid, refused):
-            with pytest.raises(CommandFailed):
+            with pytest.raises((InvalidDefinitions, DefinitionsRefused)):
                 await volume.start(text, is_first=True)
         await volume.start(FILE, is_first=True)
         assert volume.warnings.current() == []

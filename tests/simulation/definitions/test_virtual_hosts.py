@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from node.cli.framework.failures import CommandFailed
+from node.protocols.rabbitmq_json.items import InvalidDefinitions
 from tests.simulation.definitions.harness import as_root
 from tests.simulation.definitions.test_checking import user_with
 
@@ -65,5 +65,5 @@ async def test_only_an_administrator_sets_them_and_only_to_valid_values(root):
         (problem,) = (await ci.compare(text)).problems
         assert "PERMISSION_DENIED" in problem
     for setting in ("default_queue_type: quorom", "queues_max: -1", f"tags: {'t' * 256}"):
-        with pytest.raises(CommandFailed, match="line 1"):
+        with pytest.raises(InvalidDefinitions, match="line 1"):
             await root.compare(f"virtual_hosts: [{{namespace: shop, {setting}}}]")

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 import aiohttp
 
 from node.api.auth.options import AuthMode
-from node.protocols.http.adapter import HttpAdapter
+from node.server.http_port import HttpPort
 from tests.simulation.amqp10.harness import with_amqp10
 from tests.simulation.harness import ROOT_TOKEN
 from tests.simulation.protocol_servers import NO_PORT, server_parts
@@ -23,7 +23,7 @@ ROOT = {"password": ROOT_TOKEN, "user": ":token", "vhost": "shop"}
 
 @dataclass
 class Caller:
-    server: HttpAdapter
+    server: HttpPort
     user: str = ""
     password: str = ROOT_TOKEN
 
@@ -76,7 +76,7 @@ class Caller:
 async def with_shop(cluster):
     """Creates the virtual host `shop`, and adds a Caller that is root."""
     node = cluster.nodes[1]
-    server = HttpAdapter(server_parts(node, node.broker), NO_PORT)
+    server = HttpPort(server_parts(node, node.broker), NO_PORT)
     await server._runner.setup()
     with repeatable_process(0) as patch:
         patch.setattr("node.api.auth.scram.ITERATIONS", 16)

@@ -3,7 +3,7 @@
 import pytest
 
 from cluster.worker_address import WORKER_ID_STEP
-from node.protocols.http.adapter import HttpAdapter
+from node.server.http_port import HttpPort
 from tests.simulation.amqp10.harness import with_amqp10
 from tests.simulation.management.harness import Caller
 from tests.simulation.protocol_servers import NO_PORT, server_parts
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.longer
 @with_amqp10(nodes=2, workers=2)
 async def test_a_worker_counts_the_other_workers_of_its_node(cluster, *, has_queue):
     worker = cluster.nodes[WORKER_ID_STEP + 2]
-    server = HttpAdapter(server_parts(worker, worker.broker, worker=1), NO_PORT)
+    server = HttpPort(server_parts(worker, worker.broker, worker=1), NO_PORT)
     await server._runner.setup()
     api = Caller(server, "guest", "guest")
     if has_queue:

@@ -10,7 +10,7 @@ from node.api.topics.groups import CommittedOffset, MemberClaim
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.produce_request import ReceivedProduce
 from node.protocols.amqp import methods as m
-from node.protocols.http.adapter import HttpAdapter
+from node.server.http_port import HttpPort
 from node.store.metadata.listing import topic_rows
 from node.store.metadata.topics.names import escape
 from node.v1 import wire_pb2 as wire
@@ -123,7 +123,7 @@ class World(Secured):
 
     async def build(self):
         for node_id, node in self.cluster.nodes.items():
-            self.http[node_id] = HttpAdapter(server_parts(node, node.broker), NO_PORT)
+            self.http[node_id] = HttpPort(server_parts(node, node.broker), NO_PORT)
             await self.http[node_id]._runner.setup()
         await self.user(USER, *_FIXED_RIGHTS)
         await self.user(HIDDEN, "admin default/*", "admin vault/*")

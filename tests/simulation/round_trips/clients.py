@@ -11,7 +11,7 @@ from kafka.protocol.consumer.group import OffsetCommitRequest
 
 from node.protocols.activemq.openwire import commands as openwire
 from node.protocols.amqp import methods as amqp
-from node.protocols.http.adapter import HttpAdapter
+from node.server.http_port import HttpPort
 from quorumq import methods
 from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1 import records_pb2
@@ -94,7 +94,7 @@ class GrpcPull(Clients):
 
 class Http(Clients):
     async def open(self):
-        self._adapter = HttpAdapter(server_parts(self.node, self.node.broker), NO_PORT)
+        self._adapter = HttpPort(server_parts(self.node, self.node.broker), NO_PORT)
         await self._adapter._runner.setup()
 
     async def close(self):

@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 
-from node.cli.framework.failures import CommandFailed
 from node.definitions.parse import sections
 from node.definitions.parse.document import dump, parse
 from node.definitions.parse.file import Definitions
@@ -78,7 +77,7 @@ def test_a_damaged_limit_or_export_is_refused_at_its_place():
         '{"rabbit_version": "4.2.5", "queues": [],}': "not valid JSON.*line 1 column",
         "virtual_hosts: [{namespace: '', queues_max: 0}]": "line 1.*namespace: is empty",
     }.items():
-        with pytest.raises(CommandFailed, match=problem):
+        with pytest.raises(InvalidDefinitions, match=problem):
             DefinitionsSource(text.encode(), "file")
 
 

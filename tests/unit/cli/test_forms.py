@@ -10,13 +10,13 @@ from pathlib import Path
 import click
 import pytest
 
+from node.base.field_text import enum_name
 from node.cli.activity.accounts import show_accounts
 from node.cli.activity.lag import summed
 from node.cli.framework import failures
 from node.cli.framework.output import (
     Output,
     as_dict,
-    enum_name,
     record_dict,
     shown,
     shown_bytes,

@@ -1,15 +1,8 @@
-"""Exports and imports the topology in RabbitMQ's format."""
+"""Exports the topology in RabbitMQ's format."""
 
 from __future__ import annotations
 
-import json
-
 from node.api.exchanges import sns_bindings
-from node.base.rpc.errors import RequestRefused
-from node.definitions.rabbitmq.applying import TopologyImporter
-from node.definitions.rabbitmq.definitions import DefinitionsFile
-from node.definitions.rabbitmq.plan import ImportPlan
-from node.definitions.rabbitmq.report import ImportReport
 from node.protocols.amqp.arguments import declared_arguments
 from node.protocols.amqp.handshake import RABBITMQ_VERSION
 from node.protocols.amqp.vhosts import vhost_of
@@ -20,12 +13,8 @@ from node.protocols.http.rabbitmq.bindings import binding_item, stored_bindings
 from node.protocols.http.rabbitmq.call import (
     ITEM_BYTES,
     ManagementCall,
-    document,
-    no_content,
-    refusal_of,
 )
 from node.protocols.http.rabbitmq.exchanges import all_exchanges, exchange_item
-from node.protocols.http.rabbitmq.local_client import LocalClient
 from node.protocols.http.rabbitmq.overview import versions
 from node.protocols.http.rabbitmq.policies import policy_items
 from node.protocols.http.rabbitmq.vhosts import (
@@ -33,16 +22,13 @@ from node.protocols.http.rabbitmq.vhosts import (
     limit_items,
     metadata_of,
 )
-from node.protocols.rabbitmq_json.items import InvalidDefinitions
 from node.protocols.rabbitmq_json.policy_json import policy_item
 from node.v1.virtual_hosts_pb2 import VirtualHost
-from quorumq.errors import QuorumqError
 from quorumq.v1.policies_pb2 import Policy
 from quorumq.v1.queues_pb2 import QueueInfo
-from quorumq.v1.security_pb2 import ListUsersRequest
 
 _LIMITS = "vhost-limits"
-_ACCESS_SECTIONS = ("users", "permissions", "topic_permissions")
+ACCESS_SECTIONS = ("users", "permissions", "topic_permissions")
 
 
 async def export(call: ManagementCall) -> JsonReply:
@@ -94,7 +80,7 @@ def _for_all_vhosts(sections: dict[str, list[JsonObject]], hosts: list[VirtualHo
     vhosts = [
         {"name": name, **settings.get(name, {})} for name in sorted({"/", *settings, *in_use})
     ]
-    empty: JsonObject = {name: [] for name in (*_ACCESS_SECTIONS, "global_parameters")}
+    empty: JsonObject = {name: [] for name in (*ACCESS_SECTIONS, "global_parameters")}
     return {"vhosts": vhosts, **empty, **sections}
 
 
@@ -104,50 +90,6 @@ async def list_parameters(call: ManagementCall) -> JsonReply:
     items = await call.convert(len(policies) + len(hosts), lambda: _parameters(policies, hosts))
     wanted = call.path.get("component")
     return await listing.listed(call, [one for one in items if wanted in (None, one["component"])])
-
-
-async def load(call: ManagementCall) -> JsonReply:
-    """Imports what it can. The response fails if anything else remains, and lists it."""
-    report = ImportReport()
-    try:
-        file = await _parsed(call)
-        plan = await _planned(call, file, report)
-        client = LocalClient(call.api, call.context)
-        await TopologyImporter(client, plan, report, is_dry_run=False, allow_data_loss=True).run()
-    except InvalidDefinitions as error:
-        raise RequestRefused("BAD_REQUEST", str(error)) from None
-    except QuorumqError as error:
-        refused = refusal_of(error)
-        if report.has_changes:
-            refused.error.message += "; a part was imported, and repeating the request completes it"
-        raise refused from None
-    if not report.missing:
-        return no_content()
-    first = next(finding for finding in report.findings if finding.level == "missing")
-    reason = (
-        f"{report.missing} of the definitions could not be carried over, and the others were"
-        f" imported. The first is the {first.kind} '{first.name}': {first.problem} {first.advice}"
-    )
-    return document({"error": "bad_request", "reason": reason, **report.as_json()}, status=400)
-
-
-async def _parsed(call: ManagementCall) -> DefinitionsFile:
-    def parse() -> DefinitionsFile:
-        return DefinitionsFile(json.dumps(call.exchange.body).encode(), call.path.get("vhost"))
-
-    return await call.exchange.convert(call.exchange.body_bytes, parse)
-
-
-async def _planned(call: ManagementCall, file: DefinitionsFile, report: ImportReport) -> ImportPlan:
-    body = call.exchange.body
-    size = call.exchange.body_bytes
-    vhost = call.path.get("vhost")
-    with_users = vhost is None and any(body.get(section) for section in _ACCESS_SECTIONS)
-    if with_users:  # A caller who may not manage users is refused before anything changes.
-        await call.api.security.list_users(ListUsersRequest(), call.context)
-    return await call.exchange.convert(
-        size, lambda: ImportPlan(file, report, with_users=with_users)
-    )
 
 
 def _parameters(policies: list[Policy], hosts: list[VirtualHost]) -> list[JsonObject]:

@@ -123,8 +123,8 @@ _ROUTES: dict[str, dict[str, Handler]] = {
     "parameters": {"GET": definitions.list_parameters},
     "parameters/:component": {"GET": definitions.list_parameters},
     "parameters/:component/:vhost": {"GET": definitions.list_parameters},
-    "definitions": {"GET": definitions.export, "POST": definitions.load},
-    "definitions/:vhost": {"GET": definitions.export, "POST": definitions.load},
+    "definitions": {"GET": definitions.export},  # ManagementApi adds POST to both.
+    "definitions/:vhost": {"GET": definitions.export},
     "aliveness-test/:vhost": {"GET": health.check_ready},
     "healthchecks/node": {"GET": health.check_ready},
     _CHECKS + "virtual-hosts": {"GET": health.check_ready},
@@ -140,7 +140,6 @@ _ROUTES: dict[str, dict[str, Handler]] = {
     _CHECKS + "protocol-listener/:names": {"GET": health.check_protocols},
     _CHECKS + "certificate-expiration/:count/:unit": {"GET": health.check_certificate},
 }
-_TEMPLATES = [(route.split("/"), handlers) for route, handlers in _ROUTES.items()]
 _STATUS_BY_CODE = {ReplyCode.NOT_FOUND: 404, ReplyCode.ACCESS_REFUSED: 403}
 _ERROR_BY_STATUS = {
     401: "not_authorized",
@@ -160,7 +159,11 @@ class ManagementApi:
     # This leaves the versions of quorumq's own API alone.
     route = r"/api/{path:(?!v\d+(?:/|$))[\s\S]*}"
 
-    def __init__(self, server: HttpServer) -> None:
+    def __init__(self, server: HttpServer, import_definitions: Handler) -> None:
+        routes = dict(_ROUTES)
+        for route in ("definitions", "definitions/:vhost"):
+            routes[route] = routes[route] | {"POST": import_definitions}
+        self._templates = [(route.split("/"), handlers) for route, handlers in routes.items()]
         self._server = server
         self._pattern_budget = WorkBudget()
 
@@ -177,7 +180,7 @@ class ManagementApi:
         if status == 401 and not is_from_browser(request.headers):
             headers["WWW-Authenticate"] = 'Basic realm="quorumq"'
         if status == 405:
-            handlers_by_method, _ = _resolve(request)
+            handlers_by_method, _ = self._resolve(request)
             headers["Allow"] = ", ".join(handlers_by_method)
         error = {
             "error": _ERROR_BY_STATUS.get(status, "bad_request"),
@@ -186,7 +189,7 @@ class ManagementApi:
         return JsonReply(lambda: error, status=status, headers=headers)
 
     async def _handle(self, request: web.Request, exchange: Exchange) -> JsonReply:
-        handlers, path = _resolve(request)
+        handlers, path = self._resolve(request)
         handler = handlers.get("GET" if request.method == "HEAD" else request.method)
         if handler is None:
             advice = "see the manual for the supported part"
@@ -203,6 +206,16 @@ class ManagementApi:
             return await handler(ManagementCall(self._server, exchange, path, self._pattern_budget))
         except AmqpError as error:
             raise HttpRefused(_STATUS_BY_CODE.get(error.code, 400), error.text) from None
+
+    def _resolve(self, request: web.Request) -> tuple[Mapping[str, Handler], dict[str, str]]:
+        """Returns the handlers of a path by method, and the values of its placeholders."""
+        segments = _segments(request)
+        for template, handlers in self._templates:
+            if len(template) == len(segments):
+                values = _placeholder_values(template, segments)
+                if values is not None:
+                    return handlers, values
+        return {}, {}
 
     def _credentials(self, given: Credentials | None) -> Credentials | None:
         """Reads a name and a password as AMQP does, because tools use one pair for both."""
@@ -221,17 +234,6 @@ def _segments(request: web.Request) -> list[str]:
         return [unquote(segment, errors="strict") for segment in raw] or [""]
     except UnicodeDecodeError:
         raise RequestRefused("BAD_REQUEST", "the path is not valid UTF-8") from None
-
-
-def _resolve(request: web.Request) -> tuple[Mapping[str, Handler], dict[str, str]]:
-    """Returns the handlers of a path by method, and the values of its placeholders."""
-    segments = _segments(request)
-    for template, handlers in _TEMPLATES:
-        if len(template) == len(segments):
-            values = _placeholder_values(template, segments)
-            if values is not None:
-                return handlers, values
-    return {}, {}
 
 
 def _placeholder_values(template: list[str], segments: list[str]) -> dict[str, str] | None:

@@ -12,11 +12,8 @@ from typing import NamedTuple
 
 from node.api.admin.security import ALL_TOPICS
 from node.api.auth.messages import PASSWORD_BYTES_MAX, PASSWORD_BYTES_MIN
-from node.api.provisioning.acl_order import includes
+from node.api.provisioning.acl_order import includes, ordered_steps
 from node.base.rpc.errors import RequestRefused, bad_request, ignoring
-from node.definitions.plan.acls import replace_acls
-from node.definitions.plan.planner import Item, Planner
-from node.definitions.rabbitmq.report import ImportItem, ImportReport
 from node.protocols.amqp.vhosts import vhost_of
 from node.protocols.http.exchange import JsonReply
 from node.protocols.http.json_input import JsonObject
@@ -29,7 +26,7 @@ from node.protocols.http.rabbitmq.call import (
     tags_of,
 )
 from node.protocols.http.rabbitmq.local_client import LocalClient
-from node.protocols.rabbitmq_json.access import password_hash_of
+from node.protocols.rabbitmq_json.access import UnusablePassword, password_hash_of
 from node.protocols.rabbitmq_json.items import Definition
 from node.v1.provisioning_pb2 import ComparePasswordRequest
 from quorumq.errors import QuorumqError
@@ -85,12 +82,10 @@ def permissions_of(account: Account) -> dict[str, list[pb.AclEntry]]:
 async def replace_rights(
     call: ManagementCall, current: Iterable[pb.AclEntry], wanted: Collection[pb.AclEntry]
 ) -> None:
-    planner = Planner(is_dry_run=False, may_lose=lambda _item: False)
     calls = LocalClient(call.api, call.context).security
     try:
-        await replace_acls(planner, calls, current, wanted, lambda one: Item("acl", "", one.topic))
-        for _, refusal in planner.refusals:
-            raise refusal
+        for step in ordered_steps(current, wanted):
+            await step.run(calls)
     except QuorumqError as error:
         raise refusal_of(error) from None
 
@@ -207,10 +202,10 @@ async def _password_change(call: ManagementCall, *, is_new: bool) -> pb.AlterUse
 def _change_by_hash(name: str, given: JsonObject) -> pb.AlterUserRequest:
     """Sets a given hash, or that of a password which is too short for AlterUser, as an import of
     definitions does. With neither, the request removes the password."""
-    report = ImportReport()
-    hashed = password_hash_of(ImportItem("user", "", name), Definition("", "", given), report)
-    if report.findings:
-        raise RequestRefused("BAD_REQUEST", report.findings[0].problem)
+    try:
+        hashed = password_hash_of(name, Definition("", "", given))
+    except UnusablePassword as error:
+        raise RequestRefused("BAD_REQUEST", str(error)) from None
     return pb.AlterUserRequest(name=name, password=None if hashed else "", password_hash=hashed)
 
 

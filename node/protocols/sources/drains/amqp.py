@@ -41,7 +41,7 @@ from node.protocols.amqp.properties import (
 from node.protocols.amqp.tables import MalformedTable, raw_fields
 from node.protocols.sources.drains.driver import DrainDriver
 from node.protocols.sources.drains.model import QueueReader, SourceBroker, SourceQueue, TakenMessage
-from node.protocols.sources.drains.rabbitmq_management import RabbitmqManagement
+from node.protocols.sources.drains.rabbitmq_management import ImportTopology, RabbitmqManagement
 from node.protocols.sources.drains.transport import HEARTBEAT_S, SourceConnection
 from quorumq.v1.mirrors_pb2 import MirrorPlanItem
 from quorumq.v1.records_pb2 import Record
@@ -156,8 +156,9 @@ class _Rabbitmq(SourceBroker):
     PORTS = (5672, 5671)
     OPTIONS = ("management", "message_ids")
 
-    def __init__(self, api: BrokerApi, run: MirrorRun) -> None:
+    def __init__(self, api: BrokerApi, run: MirrorRun, import_topology: ImportTopology) -> None:
         super().__init__(api, run)
+        self._import_topology = import_topology
         if len(self.path.encode()) > SHORT_STRING_BYTES_MAX:
             raise bad_request("config.source", "has a virtual host of more than 255 bytes")
         self._has_unique_ids = self.option("message_ids", "arbitrary", "unique") == "unique"
@@ -177,20 +178,18 @@ class _Rabbitmq(SourceBroker):
     async def plan(self) -> AsyncGenerator[MirrorPlanItem, None]:
         queues = await self.queues()
         definitions = await self._management.definitions()
-        plan, report = await self._management.load(
-            definitions, self._imported_names(queues), is_dry_run=True
+        topology = await self._import_topology(
+            own_context(self.run), definitions, self._imported_names(queues), is_dry_run=True
         )
         lacking: dict[tuple[str, str], str] = {}  # the first problem of each item, by kind and name
-        for finding in report.findings:
-            if finding.level == "missing":
-                lacking.setdefault((finding.kind, finding.name), finding.problem)
+        for kind, name, problem in topology.problems:
+            lacking.setdefault((kind, name), problem)
         for queue in queues:
             problem = lacking.pop(("queue", queue.name), "")
             yield queue._replace(blocker=queue.blocker or problem).plan_item()
         for (kind, name), problem in lacking.items():
             yield MirrorPlanItem(kind=kind, name=name, obstacle=problem)
-        items = [one.item for one in plan.exchanges] + [one.item for one in plan.policies]
-        for kind, _, name in items + [one.item for one in plan.bindings]:
+        for kind, name in topology.items:
             if (kind, name) not in lacking:
                 yield MirrorPlanItem(kind=kind, name=name)
 
@@ -202,11 +201,10 @@ class _Rabbitmq(SourceBroker):
             definitions = await self._management.definitions()
             state = hashlib.sha256(definitions).digest(), names
             if state != self._imported:
-                _, report = await self._management.load(definitions, names, is_dry_run=False)
-                lacking = (finding for finding in report.findings if finding.level == "missing")
-                self._notices = [
-                    f"{finding.kind} {finding.name}: {finding.problem}" for finding in lacking
-                ]
+                topology = await self._import_topology(
+                    own_context(self.run), definitions, names, is_dry_run=False
+                )
+                self._notices = [f"{kind} {name}: {text}" for kind, name, text in topology.problems]
             self._imported = state
             self._compare_at = now + _TOPOLOGY_INTERVAL_S
         return self._notices.copy()
@@ -337,4 +335,9 @@ def _taken(message: PartialMessage, has_unique_ids: bool) -> TakenMessage:
 class AmqpSource(DrainDriver):
     """Serves amqp://HOST:PORT/VHOST."""
 
-    BROKER = _Rabbitmq
+    def __init__(self, api: BrokerApi, import_topology: ImportTopology) -> None:
+        super().__init__(api)
+        self._import_topology = import_topology
+
+    def _new_broker(self, run: MirrorRun) -> SourceBroker:
+        return _Rabbitmq(self._api, run, self._import_topology)

@@ -35,10 +35,13 @@ class DrainDriver:
     def __init__(self, api: BrokerApi) -> None:
         self._api = api
 
+    def _new_broker(self, run: MirrorRun) -> SourceBroker:
+        return self.BROKER(self._api, run)
+
     @contextmanager
     def _broker(self, run: MirrorRun) -> Iterator[SourceBroker]:
         """Yields the source, and removes the mirror's secrets from its errors."""
-        broker = self.BROKER(self._api, run)
+        broker = self._new_broker(run)
         try:
             yield broker
         except SourceError as error:
@@ -67,7 +70,7 @@ class DrainDriver:
         if not run.config.drain:
             raise SourceError("the mirror was created without the permission to drain its source")
         async with TaskGroup("drains") as tasks:
-            await _Drains(self.BROKER(self._api, run), tasks).follow_source()
+            await _Drains(self._new_broker(run), tasks).follow_source()
             tasks.cancel()
 
     async def forget(self, run: MirrorRun) -> None:

@@ -1,28 +1,18 @@
-"""Lists a RabbitMQ source's queues for a drain, and imports its topology into this cluster."""
+"""Reads the queues and the topology of a RabbitMQ source, for a drain."""
 
 from __future__ import annotations
 
-import asyncio
-import json
 from base64 import b64encode
 from collections.abc import Collection
-from typing import Any
+from typing import Any, NamedTuple, Protocol
 from urllib.parse import quote, urlsplit
 
-from node.api.mirrors.queue_sink import own_context
+from node.api.context import RequestContext
 from node.api.mirrors.sources import SourceError
 from node.base.rpc.errors import bad_request
-from node.definitions.rabbitmq.applying import TopologyImporter
-from node.definitions.rabbitmq.definitions import DefinitionsFile
-from node.definitions.rabbitmq.plan import ImportPlan
-from node.definitions.rabbitmq.report import ImportReport
 from node.protocols.amqp.options import MESSAGE_BYTES_MAX
-from node.protocols.amqp.vhosts import vhost_of
-from node.protocols.http.rabbitmq.local_client import LocalClient
-from node.protocols.rabbitmq_json.items import InvalidDefinitions
 from node.protocols.sources.drains.model import SourceBroker, SourceQueue
 from node.protocols.sources.drains.transport import HttpAnswer, http_request, http_session
-from quorumq.errors import QuorumqError
 from quorumq.v1.queues_pb2 import QueueConfig
 
 _HTTP_PORT = 15672
@@ -31,7 +21,20 @@ _COLUMNS = (
     "name,type,exclusive,auto_delete,messages,message_bytes,consumers,arguments,"
     "effective_policy_definition"
 )
-_SECTIONS = ("queues", "exchanges", "bindings", "policies", "parameters")
+
+
+class ImportedTopology(NamedTuple):
+    items: list[tuple[str, str]]  # the kind and name of each exchange, policy and binding
+    problems: list[tuple[str, str, str]]  # the kind and name of what is missing, and the reason
+
+
+class ImportTopology(Protocol):
+    """The engine for definitions, a higher layer, implements this."""
+
+    async def __call__(
+        self, context: RequestContext, export: bytes, queues: Collection[str], *, is_dry_run: bool
+    ) -> ImportedTopology:
+        """Imports these queues with their bindings, and all exchanges and policies."""
 
 
 class RabbitmqManagement:
@@ -55,20 +58,6 @@ class RabbitmqManagement:
 
     async def definitions(self) -> bytes:
         return (await self._get(f"definitions/{self._vhost}")).body
-
-    async def load(
-        self, definitions: bytes, queues: Collection[str], *, is_dry_run: bool
-    ) -> tuple[ImportPlan, ImportReport]:
-        """Imports these queues with their bindings, and all exchanges and policies."""
-        context = own_context(self._run)
-        report = ImportReport()
-        try:
-            plan = await asyncio.to_thread(_plan, definitions, queues, context.namespace, report)
-            client = LocalClient(self._broker.api, context)
-            await TopologyImporter(client, plan, report, is_dry_run=is_dry_run).run()
-        except (InvalidDefinitions, QuorumqError) as error:
-            raise SourceError(f"the topology cannot be imported: {error}") from None
-        return plan, report
 
     async def _get(self, path: str) -> HttpAnswer:
         user = self._run.config.user
@@ -140,27 +129,3 @@ def _setting_values(item: dict[str, Any], key: str, kind: type) -> list[Any]:
     arguments = item.get("arguments") or {}
     policy = item.get("effective_policy_definition") or {}
     return [one for one in (arguments.get(f"x-{key}"), policy.get(key)) if isinstance(one, kind)]
-
-
-def _plan(data: bytes, queues: Collection[str], namespace: str, report: ImportReport) -> ImportPlan:
-    """Plans the import. Items lose their virtual host, so they go to the mirror's namespace."""
-    try:
-        given = json.loads(data)
-        document = {
-            name: [{k: v for k, v in item.items() if k != "vhost"} for item in given.get(name, ())]
-            for name in _SECTIONS
-        }
-        document["queues"] = [queue for queue in document["queues"] if queue["name"] in queues]
-        document["bindings"] = [
-            binding
-            for binding in document["bindings"]
-            if binding["destination_type"] != "queue" or binding["destination"] in queues
-        ]
-    except (ValueError, AttributeError, KeyError, TypeError) as error:
-        raise InvalidDefinitions(f"the definitions are malformed: {error!r}") from None
-    file = DefinitionsFile(json.dumps(document).encode(), vhost_of(namespace))
-    plan = ImportPlan(file, report, with_users=False)
-    for vhost in plan.virtual_hosts:
-        report.omits_settings(vhost, "its limits would also apply to this cluster's own clients")
-    plan.virtual_hosts.clear()
-    return plan

@@ -16,7 +16,7 @@ from tests.simulation.sockets import SingleRequest
 _RPCS = [one for one in unary_methods() if one[0] != "security"]
 _MANAGEMENT = [
     (verb, route) for route, verbs in _ROUTES.items() if "health" not in route for verb in verbs
-]
+] + [("POST", "definitions"), ("POST", "definitions/:vhost")]
 _ACCESS = {"tags": "administrator", "configure": ".*", "write": ".*", "read": ".*", "value": 0}
 _GET = {"count": 5, "ackmode": "ack_requeue_false", "encoding": "auto"}
 

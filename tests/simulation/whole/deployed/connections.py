@@ -3,7 +3,7 @@
 import json
 from contextlib import ExitStack
 
-from node.protocols.http.adapter import HttpAdapter
+from node.server.http_port import HttpPort
 from tests.simulation.kafka.harness import KafkaCluster
 from tests.simulation.openwire.harness import OpenWireCluster
 from tests.simulation.protocol_servers import NO_PORT, server_parts
@@ -83,7 +83,7 @@ async def manage(site, verb, path, document=None):
         f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\n\r\n"
     )
     node = await site.node()
-    server = HttpAdapter(server_parts(node, node.broker), NO_PORT)
+    server = HttpPort(server_parts(node, node.broker), NO_PORT)
     await server._runner.setup()
     request = SingleRequest(server, site.cluster.new_peer(), head.encode() + body)
     try:

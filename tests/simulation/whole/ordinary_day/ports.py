@@ -3,8 +3,8 @@
 import asyncio
 import json
 
-from node.protocols.http.adapter import HttpAdapter
 from node.protocols.sqs.listener import SqsServer
+from node.server.http_port import HttpPort
 from quorumq.testing.in_process import InProcessServer
 from tests.simulation.protocol_servers import SERVERS
 from tests.simulation.sockets import SingleRequest
@@ -50,7 +50,7 @@ class _SimulatedPort:
         return json.loads(body)
 
 
-class _HttpPort(_SimulatedPort, HttpAdapter):
+class _HttpPort(_SimulatedPort, HttpPort):
     async def prepare(self):
         if self._runner.server is None:
             await self._runner.setup()

@@ -1,47 +1,33 @@
-"""Applies the definitions that a standalone node is given, without undoing an operator's changes.
-
-Suppose that the file lists the user `ada`, an operator disables her, and a queue is then added to
-the file. Applying the whole file would enable her again. The node therefore keeps the fingerprints
-of what it has applied, and a start handles only the settings that have changed since.
-
-A user that leaves the file is disabled. The fingerprints record that, so that its return enables it
-again, but does not enable a user that an operator had disabled.
-
-The first start fails if anything cannot be applied. Later starts leave that out and warn, because
-the remedy usually needs a running node.
-"""
+"""Takes a standalone node from one version of its definitions file to the next. See start.py."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import shlex
 import time
 from collections.abc import Iterator
 from dataclasses import replace
-from functools import partial
-from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
+from cluster.tasks import TaskGroup
+from node.base.node_warnings import NodeWarnings
 from node.base.startup import using_folder
-from node.cli.definitions.display import changed_settings, label
-from node.cli.framework import failures
+from node.definitions.descriptions import changed_settings, label
+from node.definitions.errors import DefinitionsRefused
 from node.definitions.parse import sections as s
 from node.definitions.parse.file import Definitions
 from node.definitions.plan.planner import Change, Item, Planner, Selection, everything
 from node.definitions.plan.state import ClusterState
 from node.definitions.plan.users import list_users
 from node.definitions.rabbitmq.applying import permission_item
-from node.definitions.rabbitmq.definitions import FILE_BYTES_MAX
 from node.definitions.rabbitmq.plan import ImportPlan
 from node.definitions.source import DefinitionsSource, Outcome
 from node.definitions.standalone.fingerprints import Fingerprints
 from node.protocols.amqp.vhosts import vhost_of
+from node.store.metadata.catalog import TopicCatalog
 from node.store.storage import standalone
-from quorumq import Client, QuorumqError
-
-if TYPE_CHECKING:
-    from node.server.set_up import SetUpParts
+from node.store.storage.folder import DataFolder
+from quorumq import Client
 
 logger = logging.getLogger(__name__)
 
@@ -53,55 +39,23 @@ _REVIEW_PAUSE_S = 1.0
 _REVIEW_PAUSE_FACTOR = 20  # Comparisons take at most this fraction of the time.
 
 
-class StartDefinitions:
-    """The definitions of one start, from a file or else from the `text` of a variable.
+class StandaloneNode(Protocol):
+    """Lists the parts of a starting node that an update uses."""
 
-    At the first start, the constructor and `apply` raise CommandFailed or StartupError.
-    """
+    @property
+    def catalog(self) -> TopicCatalog: ...
 
-    def __init__(self, name: str, text: bytes | None, *, is_first_start: bool) -> None:
-        self._name = name
-        self._diff_command = f"printenv {name} | quorumq definitions diff -"
-        if text is None:
-            path = shlex.quote(str(Path(name).absolute()))
-            self._diff_command = f"quorumq definitions diff {path}"
-        self._source: DefinitionsSource | None = None
-        try:
-            self._data = _read(Path(name)) if text is None else text
-            tell = partial(logger.error if is_first_start else logger.warning, "%s")
-            self._source = DefinitionsSource(self._data, name, tell=tell)
-        except failures.CommandFailed as failure:
-            if text is not None and b":" not in text:
-                failure.message += "; the variable holds the text, and --definitions takes a path"
-            if is_first_start:
-                raise
-            logger.warning("no definitions are applied: %s", failure.message)
+    @property
+    def folder(self) -> DataFolder: ...
 
-    async def apply(
-        self, node: SetUpParts, client: Client, *, is_first_start: bool, default_user: str = ""
-    ) -> None:
-        """`default_user` is also named by a variable, and stays enabled if it leaves the file."""
-        if self._source is None:
-            warning = f"{self._name} is invalid and was not applied; the node's log says why"
-            node.warnings.register(lambda: [warning])
-            return
-        stored = _stored_fingerprints(node)
-        applied = stored or Fingerprints()
-        wanted = await asyncio.to_thread(applied.of_file, self._data, self._source.content)
-        update = _Update(
-            self._name, self._diff_command, self._source, node, client, applied, wanted
-        )
-        if is_first_start:
-            await update.apply_all(default_user)
-        elif stored is None:
-            await update.adopt()
-        elif wanted.file == applied.file and not applied.inherited:
-            update.skip()
-        else:
-            await update.apply_changes(default_user)
+    @property
+    def warnings(self) -> NodeWarnings: ...
+
+    @property
+    def tasks(self) -> TaskGroup: ...
 
 
-class _Update:
+class Update:
     """Takes a node from the `applied` version of its definitions to the `wanted` one."""
 
     def __init__(
@@ -109,7 +63,7 @@ class _Update:
         name: str,
         diff_command: str,
         source: DefinitionsSource,
-        node: SetUpParts,
+        node: StandaloneNode,
         client: Client,
         applied: Fingerprints,
         wanted: Fingerprints,
@@ -147,13 +101,9 @@ class _Update:
             outcome = await self._source.apply(self._client, trial)
             outcome.raise_problems("a part was applied")
             await self._enable_returned_users()
-        except failures.CommandFailed as failure:
+        except DefinitionsRefused as refused:
             advice = _EMPTY_VOLUME_ADVICE if is_repeated else ""
-            text = f"{self._name}: {failure.message}{advice}"
-            raise failures.CommandFailed("CONFIG", text) from None
-        except QuorumqError as error:
-            text = f"cannot apply {self._name}: {error}"
-            raise failures.CommandFailed(error.reason, text, exit_code=failures.OTHER) from None
+            raise DefinitionsRefused(f"{self._name}: {refused}{advice}", refused.problems) from None
         with using_folder(self._node.folder.path):
             self._store(self._wanted)
         count = len(outcome.planner.changes)
@@ -374,23 +324,6 @@ class _Update:
     def _store(self, fingerprints: Fingerprints) -> None:
         self._applied = fingerprints
         standalone.write_fingerprints(self._node.folder, fingerprints.dump())
-
-
-def _stored_fingerprints(node: SetUpParts) -> Fingerprints | None:
-    """Returns None if an earlier release has written the volume, or the record is damaged."""
-    try:
-        text = standalone.read_fingerprints(node.folder)
-        return Fingerprints.parse(text) if text else Fingerprints()
-    except (OSError, ValueError, TypeError):
-        return None
-
-
-def _read(path: Path) -> bytes:
-    try:
-        with path.open("rb") as file:
-            return file.read(FILE_BYTES_MAX + 1)
-    except OSError as error:
-        raise failures.CommandFailed("CONFIG", f"cannot read {path}: {error.strerror}") from None
 
 
 def _imported_item(item: Item, value: Any) -> Item:

@@ -1,0 +1,1 @@
+"""Connects a running node to the engine. node/server/ passes these to the adapters below."""
