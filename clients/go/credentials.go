@@ -1,6 +1,7 @@
 package quorumq
 
 import (
+	"bytes"
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/base64"
@@ -13,7 +14,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
-	"unicode/utf16"
+	"unicode/utf8"
 )
 
 // security supplies the connections of a client with current certificates and credentials.
@@ -114,6 +115,8 @@ func readSecret(path string) (Secret, error) {
 	switch {
 	case err != nil:
 		return "", err
+	case !utf8.ValidString(text):
+		return "", notUTF8(path)
 	case text == "":
 		return "", fmt.Errorf("%s is empty", path)
 	case strings.ContainsAny(text, "\r\n"):
@@ -122,18 +125,17 @@ func readSecret(path string) (Secret, error) {
 	return Secret(text), nil
 }
 
-// readText drops a byte order mark, and decodes the UTF-16 that Windows PowerShell writes.
+// readText drops a byte order mark. It allows invalid UTF-8, which a comment in a PEM file may have.
 func readText(path string) (string, error) {
 	data, err := os.ReadFile(path)
-	text, isUTF16 := strings.CutPrefix(string(data), "\xff\xfe")
-	if !isUTF16 {
-		return strings.TrimPrefix(text, "\ufeff"), err
+	if bytes.IndexByte(data, 0) >= 0 { // as in UTF-16
+		return "", notUTF8(path)
 	}
-	units := make([]uint16, len(text)/2)
-	for i := range units {
-		units[i] = uint16(text[2*i]) | uint16(text[2*i+1])<<8
-	}
-	return string(utf16.Decode(units)), err
+	return strings.TrimPrefix(string(data), "\ufeff"), err
+}
+
+func notUTF8(path string) error {
+	return fmt.Errorf("%s is not UTF-8 text; save it as UTF-8", path)
 }
 
 // clientCertificate returns the certificate that a configuration presents, for comparison.

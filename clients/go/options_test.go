@@ -79,6 +79,15 @@ func TestAPasswordFileHasOneLineWithoutSurroundingSpace(t *testing.T) {
 	}
 }
 
+func TestASecretFileInAnotherEncodingIsRefused(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "password")
+	for _, text := range []string{"\xff\xfea\x00", "a\x00b\x00", "caf\xe9"} {
+		is(t, os.WriteFile(path, []byte(text), 0o600), nil)
+		_, err := readSecret(path)
+		equal(t, fmt.Sprint(err), path+" is not UTF-8 text; save it as UTF-8")
+	}
+}
+
 func TestATokenFileIsRereadAndOutlivesItsRemoval(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "token")
 	is(t, os.WriteFile(path, []byte("\ufeffone\r\n"), 0o600), nil)
@@ -87,7 +96,7 @@ func TestATokenFileIsRereadAndOutlivesItsRemoval(t *testing.T) {
 	is(t, err, nil)
 	equal(t, s.authorization.get(), "Bearer one")
 
-	is(t, os.WriteFile(path, []byte("\xff\xfet\x00w\x00o\x00"), 0o600), nil)
+	is(t, os.WriteFile(path, []byte("two"), 0o600), nil)
 	equal(t, s.authorization.reload(), "Bearer two")
 
 	is(t, os.Remove(path), nil)

@@ -76,11 +76,8 @@ def _settings(arguments: list[str], environment: list[str]) -> dict[str, str]:
 def _file_settings(path: str) -> dict[str, str]:
     import tomllib
 
-    with open(path, "rb") as file:
-        data = file.read()
-    is_utf16 = data.startswith((b"\xff\xfe", b"\xfe\xff"))
-    text = data.decode("utf-16" if is_utf16 else "utf-8-sig")
-    content = tomllib.loads("\n".join(text.splitlines()))
+    with open(path, encoding="utf-8-sig") as file:
+        content = tomllib.loads(file.read())
     content |= {f"tls_{name}": value for name, value in content.get("tls", {}).items()}
     return {name: str(value) for name, value in content.items()}
 

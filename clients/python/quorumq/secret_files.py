@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import codecs
+import contextlib
 import os
 
 from quorumq.security_options import FilePath
@@ -21,15 +21,14 @@ def read_text(name: str, path: FilePath) -> str:
 
 
 def decode_text(source: str, data: bytes) -> str:
-    """Decodes UTF-8, or the UTF-16 that Windows PowerShell writes, and drops a byte order mark."""
+    """Decodes UTF-8, and drops a byte order mark. Raises ValueError."""
     if len(data) > FILE_BYTES_MAX:
         raise ValueError(f"{source} is larger than {FILE_BYTES_MAX} bytes")
-    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    try:
-        return data.decode("utf-16" if is_utf16 else "utf-8-sig")
-    except UnicodeError:
-        pass  # That error holds the contents, so it must not become the context of ours.
-    raise ValueError(f"{source} is not UTF-8 text")
+    if b"\0" not in data:  # UTF-16 without a mark can be valid UTF-8, but has NULs.
+        # That error holds the contents, so it must not become the context of ours.
+        with contextlib.suppress(UnicodeError):
+            return data.decode("utf-8-sig")
+    raise ValueError(f"{source} is not UTF-8 text; save it as UTF-8")
 
 
 def read_secret(name: str, path: FilePath) -> str:

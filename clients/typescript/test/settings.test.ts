@@ -47,7 +47,7 @@ test("credentials stay out of inspection and off plaintext networks", () => {
   assert.equal(credentials.exposure("localhost:9400"), undefined);
 });
 
-test("a password file has one line without surrounding space", (t) => {
+test("a password file has one line of UTF-8 without surrounding space", (t) => {
   const folder = mkdtempSync(join(tmpdir(), "quorumq-"));
   t.after(() => rmSync(folder, { recursive: true }));
   const options = { user: "ann", passwordFile: join(folder, "password") };
@@ -56,6 +56,10 @@ test("a password file has one line without surrounding space", (t) => {
   for (const text of [" \n", "a\nb"]) {
     writeFileSync(options.passwordFile, text);
     assert.throws(() => new Credentials(options, console), TypeError);
+  }
+  for (const bytes of ["\xff\xfea\0", "a\0b\0", "caf\xe9"]) {
+    writeFileSync(options.passwordFile, bytes, "latin1");
+    assert.throws(() => new Credentials(options, console), /password is not UTF-8 text; save it as UTF-8/);
   }
 });
 

@@ -5,7 +5,6 @@ An unknown key in the file is rejected as a typing error. For unknown variables,
 
 from __future__ import annotations
 
-import codecs
 import tomllib
 from collections.abc import Mapping
 from dataclasses import Field
@@ -51,26 +50,20 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, object]:
     return {name: value for name, value in named.items() if value}
 
 
-def _decode(data: bytes) -> str:
-    """Decodes UTF-8, or UTF-16 with a byte order mark, and normalizes line endings."""
-    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    if not is_utf16 and (nul := data.find(0)) >= 0:  # probably UTF-16 without a mark
-        raise UnicodeDecodeError("utf-8", data, nul, nul + 1, "NUL byte")
-    text = data.decode("utf-16" if is_utf16 else "utf-8-sig")
-    return text.replace("\r\n", "\n").replace("\r", "\n")
-
-
 def _read_file(path: Path) -> Mapping[str, object]:
     try:
-        content = tomllib.loads(_decode(path.read_bytes()))
+        text = path.read_text("utf-8-sig")
     except OSError as error:
         raise ConfigError("config", f"cannot read {path}: {error.strerror}") from error
     except UnicodeDecodeError as error:
         line = error.object.count(b"\n", 0, error.start) + 1
-        problem = f"line {line} is not valid {error.encoding.upper()}; save the file as UTF-8"
+        problem = f"line {line} is not valid UTF-8; save the file as UTF-8"
         raise ConfigError("config", f"{path} is not TOML: {problem}") from error
+    try:
+        content = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        raise ConfigError("config", f"{path} is not TOML: {error}") from error
+        problem = "it contains NUL; save the file as UTF-8" if "\0" in text else str(error)
+        raise ConfigError("config", f"{path} is not TOML: {problem}") from error
     content = _flatten(content, path)
     known = [setting.name for setting in SETTINGS]
     unknown = [key for key in content if key not in known]

@@ -17,10 +17,10 @@ def create_key_file(file: Path) -> Key:
 
 
 def rotate_key_file(file: Path) -> Key:
-    """Atomically puts a new key before the others. Raises OSError."""
+    """Atomically puts a new key before the others. Raises OSError or WrongKey."""
     key = Key.generate()
     target = file.resolve()
-    content = _entry(key) + decoded(target.read_bytes()).encode()
+    content = _entry(key) + decoded(target.read_bytes(), str(file)).encode()
     # The node may run as another user, and must still read the file.
     write_durably(target, content, like=target.stat())
     return key

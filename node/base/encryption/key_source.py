@@ -7,7 +7,6 @@ are ignored.
 from __future__ import annotations
 
 import asyncio
-import codecs
 import contextlib
 import os
 import signal
@@ -110,16 +109,20 @@ def _content(file: IO[bytes]) -> bytes:
     return os.pread(file.fileno(), _TEXT_BYTES_MAX, 0)
 
 
-def decoded(text: bytes) -> str:
-    """Decodes UTF-8, or the UTF-16 that Windows PowerShell writes. A comment may hold any bytes."""
-    is_utf16 = text.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    return text.decode("utf-16" if is_utf16 else "utf-8-sig", "replace")
+def decoded(data: bytes, origin: str) -> str:
+    """Decodes UTF-8, in which a comment may hold any bytes. Raises WrongKey for UTF-16."""
+    if b"\0" in data:
+        raise WrongKey(
+            f"{origin} contains NUL, so it is not UTF-8 text; if it is UTF-16, keep its keys and"
+            " convert it with `iconv -f UTF-16 -t UTF-8`"
+        )
+    return data.decode("utf-8-sig", "replace")
 
 
 def _parse(text: bytes, origin: str) -> Keyring:
-    """Raises ValueError."""
+    """Raises ValueError or WrongKey."""
     keys = []
-    for number, line in enumerate(decoded(text).splitlines(), start=1):
+    for number, line in enumerate(decoded(text, origin).splitlines(), start=1):
         word = line.strip()
         if word and not word.startswith("#"):
             try:

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import codecs
+import contextlib
 import os
+import re
 import stat
 import sys
 from collections.abc import AsyncIterator
@@ -22,32 +24,29 @@ LINE_BYTES_MAX = 16 << 20  # No topic accepts a larger record.
 _JSON_LINE_BYTES_MAX = 7 * LINE_BYTES_MAX  # JSON escapes a control character as six bytes.
 _CHUNK_BYTES = 1 << 16
 
-# UTF-32 comes first because its little-endian mark begins with that of UTF-16.
-_BYTE_ORDER_MARKS = {
-    "utf-32-le": codecs.BOM_UTF32_LE,
-    "utf-32-be": codecs.BOM_UTF32_BE,
-    "utf-16-le": codecs.BOM_UTF16_LE,
-    "utf-16-be": codecs.BOM_UTF16_BE,
-    "utf-8": codecs.BOM_UTF8,
-}
-_MARK_BYTES_MAX = 4
-_SAMPLE_BYTES = 4096
+_BYTE_ORDER_MARK = re.compile(rb"\xef\xbb\xbf|\xff\xfe(?:\0\0)?|(?:\0\0)?\xfe\xff")
+_CHECKED_BYTES = 4096
 
 
 def lines(
-    path: str, input_format: str = "text", encoding: str | None = None
+    path: str, input_format: str = "text", encoding: str | None = None, *, allows_nul: bool = False
 ) -> AsyncIterator[bytes]:
     """Returns the lines of a file, or of standard input for "-", without their line endings.
 
-    Raw input is only split at LF. Other input is converted to UTF-8 without byte order marks, and
-    its lines end in LF or CRLF, or in CR if there is no LF. Raises CommandFailed immediately if
-    the file cannot be opened, and during iteration if a line cannot be read.
+    Raw input is only split at LF. Other input is converted from `encoding`, if one is given, and
+    loses its byte order marks. Its lines end in LF or CRLF, or in CR if there is no LF. Raises
+    CommandFailed immediately if the file cannot be opened, and during iteration if a line cannot
+    be read.
     """
     chunks = _chunks_of_input() if path == "-" else _chunks_of_file(_opened(path))
     if input_format == "raw":
         return _split(chunks, LINE_BYTES_MAX, is_raw=True)
+    source = "the input" if path == "-" else path
+    chunks = _with_checked_start(chunks, source, encoding or "utf-8", allows_nul=allows_nul)
+    if encoding is not None:
+        chunks = as_utf8(chunks, source, encoding)
     bytes_max = _JSON_LINE_BYTES_MAX if input_format == "jsonl" else LINE_BYTES_MAX
-    return _split(_with_lf_endings(as_utf8(chunks, encoding)), bytes_max, is_raw=False)
+    return _split(_with_lf_endings(chunks), bytes_max, is_raw=False)
 
 
 def _opened(path: str) -> BinaryIO:
@@ -131,27 +130,39 @@ def _check_encoding(ctx: click.Context, param: click.Parameter, name: str | None
 encoding_option = click.option(
     "--encoding",
     callback=_check_encoding,
-    help="Convert input that has no byte order mark from this encoding to UTF-8.",
+    help="Convert the input from this encoding, such as utf-16 or cp1252, to UTF-8.",
 )
 
 
-async def as_utf8(chunks: AsyncIterator[bytes], encoding: str | None) -> AsyncIterator[bytes]:
-    """Converts from `encoding`, or from the one that a byte order mark indicates.
+async def _with_checked_start(
+    chunks: AsyncIterator[bytes], source: str, encoding: str, *, allows_nul: bool
+) -> AsyncIterator[bytes]:
+    """Refuses text that is evidently in another encoding, although it might decode without error.
 
-    Other input passes through unchanged. Raises CommandFailed after the last valid character.
+    For example, UTF-16 without a byte order mark is often valid UTF-8 that is full of NULs.
     """
-    chunk = await _first_chunk(chunks)
-    marked = _marked_encoding(chunk)
-    if encoding is None and marked in (None, "utf-8"):
-        _reject_unmarked_wide_text(chunk[:_SAMPLE_BYTES])
+    first = await anext(chunks, b"")
+    mark = _BYTE_ORDER_MARK.match(first)
+    if mark and mark[0].decode(encoding, "replace") not in ("", "\ufeff"):
+        raise failures.bad_input(
+            f"{source} begins with a byte order mark that is not {encoding}; give its encoding,"
+            " such as --encoding utf-16, or use --input raw to keep its bytes"
+        )
+    if not allows_nul and "\0" in first[:_CHECKED_BYTES].decode(encoding, "replace"):
+        raise failures.bad_input(
+            f"{source} contains NUL, so it is not {encoding} text; give its encoding,"
+            " such as --encoding utf-16-le, or use --input raw to keep its bytes"
+        )
+    yield first
+    async for chunk in chunks:
         yield chunk
-        async for chunk in chunks:
-            yield chunk
-        return
-    encoding = marked or encoding
-    assert encoding is not None
+
+
+async def as_utf8(chunks: AsyncIterator[bytes], source: str, encoding: str) -> AsyncIterator[bytes]:
+    """Converts from `encoding`. Raises CommandFailed after the last valid character."""
     decoder = codecs.getincrementaldecoder(encoding)()
     while True:
+        chunk = await anext(chunks, b"")
         _, flags = decoder.getstate()
         try:
             yield decoder.decode(chunk, final=not chunk).encode()
@@ -159,49 +170,10 @@ async def as_utf8(chunks: AsyncIterator[bytes], encoding: str | None) -> AsyncIt
             if isinstance(error, UnicodeDecodeError):
                 # Pass on the valid part of the chunk, so that the error names the right line.
                 decoder.setstate((b"", flags))  # `error.object` includes the buffered bytes.
-                yield decoder.decode(error.object[: error.start]).encode()
+                with contextlib.suppress(UnicodeError):  # utf-16 also demands a byte order mark.
+                    yield decoder.decode(error.object[: error.start]).encode()
             raise failures.bad_input(
-                f"the input is not valid {encoding}; check --encoding, or use --input raw"
+                f"{source} is not valid {encoding}; check --encoding, or use --input raw"
             ) from error
         if not chunk:  # An empty chunk is the end of the input, and has flushed the decoder.
             return
-        chunk = await anext(chunks, b"")
-
-
-async def _first_chunk(chunks: AsyncIterator[bytes]) -> bytes:
-    """Reads enough to recognize a byte order mark."""
-    chunk = b""
-    # A short line from a terminal must not wait for more input.
-    while len(chunk) < _MARK_BYTES_MAX and b"\n" not in chunk:
-        more = await anext(chunks, b"")
-        if not more:
-            break
-        chunk += more
-    return chunk
-
-
-def _marked_encoding(chunk: bytes) -> str | None:
-    for encoding, mark in _BYTE_ORDER_MARKS.items():
-        if chunk.startswith(mark):
-            return encoding
-    return None
-
-
-def _reject_unmarked_wide_text(sample: bytes) -> None:
-    """UTF-16 and UTF-32 without a mark could also be binary data, so the user has to choose."""
-    if b"\0" not in sample:
-        return
-    for encoding in _BYTE_ORDER_MARKS:
-        try:
-            text = codecs.getincrementaldecoder(encoding)().decode(sample)
-        except UnicodeDecodeError:
-            continue
-        has_controls = any(c < " " and c not in "\t\r\n" for c in text)
-        is_mostly_ascii = sum(c.isascii() for c in text) > max(1, len(text) // 2)
-        # In text of any script, most LF bytes decode to line breaks. In binary data, few do.
-        has_wide_newlines = text.count("\n") > max(1, sample.count(b"\n") // 2)
-        if not has_controls and (is_mostly_ascii or has_wide_newlines):
-            raise failures.bad_input(
-                f"the input looks like {encoding.upper()} without a byte order mark; use"
-                f" --encoding {encoding} to convert it, or --input raw to keep its bytes"
-            )

@@ -119,7 +119,7 @@ _input = session.options(
         "--input",
         "input_format",
         among=["text", "raw", "jsonl"],
-        help="text: detect line endings and byte order marks. raw: split at LF and keep all other"
+        help="text: remove line endings and byte order marks. raw: split at LF and keep all other"
         " bytes. jsonl: records as printed by `quorumq read -o jsonl`.",
     ),
     encoding_option,
@@ -269,7 +269,8 @@ async def produce_lines(
 ) -> Sent:
     """Sends all lines, and waits until they are stored. Raises CommandFailed."""
     sent = Sent()
-    given = lines(file, settings.input_format, settings.encoding)
+    splits_at_nul = b"\0" in (settings.key_separator or b"")
+    given = lines(file, settings.input_format, settings.encoding, allows_nul=splits_at_nul)
     try:
         async with TaskGroup("produce") as tasks:
             tasks.start(sent.fail(), name="failures")  # It also interrupts a wait for input.

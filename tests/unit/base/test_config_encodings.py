@@ -16,18 +16,25 @@ def load(folder: Path, content: bytes) -> config.NodeConfig:
 
 
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_byte_order_marks_and_line_endings(tmp_path: Path, encoding: str, newline: str) -> None:
-    loaded = load(tmp_path, ("\ufeff" + TEXT.replace("\n", newline)).encode(encoding))
+    loaded = load(tmp_path, TEXT.replace("\n", newline).encode(encoding))
     assert (loaded.node_id, loaded.zone) == (1, "Zürich")
 
 
-@pytest.mark.parametrize(("encoding", "line"), [("cp1252", 3), ("utf-16-le", 1)])
+@pytest.mark.parametrize(
+    ("content", "cause"),
+    [
+        (TEXT.encode("cp1252"), "line 3 is not valid UTF-8"),
+        (TEXT.encode("utf-16"), "line 1 is not valid UTF-8"),
+        ("node_id = 1".encode("utf-16-le"), "it contains NUL"),
+    ],
+)
 def test_other_encodings_are_rejected_with_a_remedy(
-    tmp_path: Path, encoding: str, line: int
+    tmp_path: Path, content: bytes, cause: str
 ) -> None:
-    with pytest.raises(config.ConfigError, match=f"line {line} .* save the file as UTF-8"):
-        load(tmp_path, TEXT.encode(encoding))
+    with pytest.raises(config.ConfigError, match=f"node.toml .* {cause}; save the file as UTF-8"):
+        load(tmp_path, content)
 
 
 @pytest.mark.parametrize(("typed", "level"), [("INFO", "info"), ("Warn", "warning")])

@@ -65,12 +65,22 @@ def test_a_file_and_a_command_give_the_same_keys(tmp_path):
     assert repr(ONE.secret) not in repr(KeySource(file).read())
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "latin-1"])
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "latin-1"])
 def test_a_key_file_from_windows_is_read_and_rotated(tmp_path, encoding):
     (file := tmp_path / "keys").write_text(f"# clé\r\n{ONE.text}\r\n", encoding)
     assert KeySource(file).read().keys == (ONE,)
     new = rotate_key_file(file)
     assert KeySource(file).read().keys == (new, ONE)
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be"])
+def test_a_key_file_in_utf_16_is_to_be_converted_and_not_replaced(tmp_path, encoding):
+    (file := tmp_path / "keys").write_text(f"{ONE.text}\r\n", encoding)
+    for use in (KeySource(file).read, lambda: rotate_key_file(file)):
+        with pytest.raises(WrongKey, match=r"keys .* not UTF-8 .*iconv") as raised:
+            use()
+        assert "key generate" not in str(raised.value)
+    assert file.read_text(encoding) == f"{ONE.text}\n"
 
 
 @pytest.mark.parametrize(

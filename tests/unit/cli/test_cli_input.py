@@ -16,24 +16,45 @@ TEXT = ["key\tcafé", "", "key\t上😀\u2028end"]
 EXPECTED = [line.encode() for line in TEXT]
 
 
-async def read(directory: Path, content: bytes, *options: str) -> list[bytes]:
-    (directory / "input").write_bytes(content)
-    return [line async for line in lines(str(directory / "input"), *options)]
+async def read(
+    directory: Path, content: bytes, *options: str, allows_nul: bool = False
+) -> list[bytes]:
+    (path := directory / "input").write_bytes(content)
+    return [line async for line in lines(str(path), *options, allows_nul=allows_nul)]
 
 
 @pytest.mark.parametrize("ending", ["\n", "\r\n", "\r"])
 @pytest.mark.parametrize("encoding", ["utf-8", *WIDE])
 async def test_concatenated_marked_files(tmp_path: Path, encoding: str, ending: str) -> None:
     content = ("\ufeff" + ending.join(TEXT) + ending).encode(encoding)
-    assert await read(tmp_path, content * 3_000) == EXPECTED * 3_000
+    assert await read(tmp_path, content * 3_000, "text", encoding) == EXPECTED * 3_000
 
 
+@pytest.mark.parametrize("mark", ["", "\ufeff"])
 @pytest.mark.parametrize("encoding", WIDE)
-async def test_wide_text_without_a_mark_needs_an_encoding(tmp_path: Path, encoding: str) -> None:
-    content = "\n".join(TEXT).encode(encoding)
-    with pytest.raises(CommandFailed, match=f"--encoding {encoding}"):
+async def test_wide_text_needs_an_encoding(tmp_path: Path, encoding: str, mark: str) -> None:
+    content = (mark + "\n".join(TEXT)).encode(encoding)
+    with pytest.raises(CommandFailed, match=r"/input .* --encoding utf-16"):
         await read(tmp_path, content)
     assert await read(tmp_path, content, "text", encoding) == EXPECTED
+
+
+@pytest.mark.parametrize(
+    ("written", "given", "cause"),
+    [
+        ("utf-8-sig", "cp1252", "byte order mark"),
+        ("utf-16", "cp1252", "byte order mark"),
+        ("utf-32", "utf-16", "byte order mark"),
+        ("utf-16-le", "cp1252", "NUL"),
+        ("utf-32-le", "utf-16-le", "NUL"),
+        ("utf-16-le", "utf-16", "not valid utf-16"),
+    ],
+)
+async def test_a_wrong_encoding_is_refused(
+    tmp_path: Path, written: str, given: str, cause: str
+) -> None:
+    with pytest.raises(CommandFailed, match=cause):
+        await read(tmp_path, "café\n".encode(written), "text", given)
 
 
 @pytest.mark.parametrize("size", [1, 3, 100])
@@ -45,10 +66,10 @@ async def test_text_before_an_invalid_character_is_delivered(size: int) -> None:
             yield content[start : start + size]
 
     async def convert() -> None:
-        async for chunk in as_utf8(chunks(), None):
+        async for chunk in as_utf8(chunks(), "the input", "utf-16"):
             received.extend(chunk)
 
-    with pytest.raises(CommandFailed, match="not valid utf-16-le"):
+    with pytest.raises(CommandFailed, match="not valid utf-16"):
         await convert()
     assert received.decode("utf-8-sig") == "a😀\n"
 
@@ -60,8 +81,9 @@ async def test_a_cr_file_may_exceed_the_line_limit(tmp_path: Path) -> None:
 
 
 async def test_data_bytes_are_preserved(tmp_path: Path) -> None:
-    assert await read(tmp_path, b"a\rb\nk\0v\n\xe9") == [b"a\rb", b"k\0v", b"\xe9"]
-    assert await read(tmp_path, b"k\0v\nl\0w\n") == [b"k\0v", b"l\0w"]
+    assert await read(tmp_path, b"a\rb\n\xe9") == [b"a\rb", b"\xe9"]
+    assert await read(tmp_path, b"k\0v\nl\0w\n", allows_nul=True) == [b"k\0v", b"l\0w"]
+    assert (await read(tmp_path, b"a\n" * 4_096 + b"k\0v"))[-1] == b"k\0v"
     raw = [b"\xff\xfea\r", b"\xef\xbb\xbfb\r"]
     assert await read(tmp_path, b"\n".join(raw), "raw") == raw
 

@@ -45,7 +45,7 @@ from quorumq.v1.queues_pb2 import MessageAccount
         (b"a\nb", [b"a", b"b"]),
         (b"\n\na", [b"", b"", b"a"]),
         (b"a\r\nb\r", [b"a", b"b"]),
-        (b"\xff\x00\n", [b"\xff\x00"]),
+        (b"\xff\x01\n", [b"\xff\x01"]),
         (b"x" * 200_000 + b"\ny", [b"x" * 200_000, b"y"]),
     ],
 )

@@ -11,7 +11,7 @@ from node.protocols.http.monitoring import MonitoringPort
 
 def test_flags_override_variables_which_override_the_file(tmp_path):
     file = tmp_path / "node.toml"
-    file.write_text('peers = "a"\nzone = "a"\nlisten = "a"\n[tls]\ncert_file = "a"', "utf-16")
+    file.write_text('peers = "a"\nzone = "a"\nlisten = "a"\n[tls]\ncert_file = "a"', "utf-8-sig")
     variables = [f"QUORUMQ_CONFIG={file}", "QUORUMQ_PEERS=", "QUORUMQ_ZONE=b", "QUORUMQ_LISTEN=b"]
     flags = ["serve", "--standalone", "--listen", "c", "--metrics-listen=d"]
     expected = {"peers": "a", "zone": "b", "listen": "c", "metrics_listen": "d"}

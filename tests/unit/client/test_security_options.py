@@ -100,7 +100,7 @@ def test_reprs_hide_secrets() -> None:
     assert "hunter2" not in repr(shown)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("text", ["pä ss", " pä ss \r\n", "\n\tpä ss\u00a0\n\n"])
 def test_a_password_file_loses_its_mark_and_surrounding_white_space(
     tmp_path: Path, text: str, encoding: str
@@ -116,6 +116,14 @@ def test_a_password_file_has_one_line(tmp_path: Path, text: str, problem: str) -
     with pytest.raises(ValueError, match=problem) as caught:
         ChannelSecurity(ConnectOptions(user="u", password_file=path))
     assert "hunter2" not in str(caught.value)
+
+
+@pytest.mark.parametrize("data", [b"\xff\xfea\0", b"a\0b\0", b"caf\xe9"])
+def test_a_secret_file_in_another_encoding_is_refused(tmp_path: Path, data: bytes) -> None:
+    (path := tmp_path / "password").write_bytes(data)
+    with pytest.raises(ValueError, match="password is not UTF-8 text; save it as UTF-8") as caught:
+        ChannelSecurity(ConnectOptions(user="u", password_file=path))
+    assert not isinstance(caught.value.__context__, UnicodeError)
 
 
 def test_a_pipe_is_read_once() -> None:

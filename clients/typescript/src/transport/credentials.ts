@@ -98,21 +98,25 @@ export class Credentials {
 }
 
 function readText(name: keyof SecurityOptions, path: string): string {
-  let bytes: Buffer;
+  let text: string;
   try {
-    bytes = readFileSync(path);
+    text = readFileSync(path, "utf8").trim(); // This also drops a byte order mark.
   } catch (error) {
     throw new TypeError(`cannot read ${label(name)} ${path}: ${messageOf(error)}`, { cause: error });
   }
-  // Windows PowerShell writes UTF-16. The decoder drops a byte order mark.
-  const contents = new TextDecoder(bytes[0] === 0xff && bytes[1] === 0xfe ? "utf-16le" : "utf-8").decode(bytes);
-  const trimmed = contents.trim();
-  if (!trimmed) throw new TypeError(`${label(name)} ${path} is empty`);
-  return trimmed;
+  if (text.includes("\0")) throw notUtf8(name, path); // as in UTF-16
+  if (!text) throw new TypeError(`${label(name)} ${path} is empty`);
+  return text;
+}
+
+function notUtf8(name: keyof SecurityOptions, path: string): TypeError {
+  return new TypeError(`${label(name)} ${path} is not UTF-8 text; save it as UTF-8`);
 }
 
 function readSecret(name: keyof SecurityOptions, path: string): string {
   const secret = readText(name, path);
+  // The decoder replaces invalid bytes, which only the comments of a PEM file may have.
+  if (secret.includes("\ufffd")) throw notUtf8(name, path);
   if (/[\r\n]/.test(secret)) throw new TypeError(`${label(name)} ${path} must have only one line`);
   return secret;
 }

@@ -12,7 +12,6 @@ import java.io.ByteArrayInputStream;
 import java.io.IOException;
 import java.io.InputStream;
 import java.net.InetAddress;
-import java.nio.charset.StandardCharsets;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.util.Arrays;
@@ -30,6 +29,9 @@ final class Security {
       Pattern.compile("\\A\\x{FEFF}?\\p{IsWhite_Space}*|\\p{IsWhite_Space}+\\z");
   private static final Pattern TOKEN = Pattern.compile("[!-~]{1,15000}");
   private static final int FILE_BYTES_MAX = 4 << 20;
+  // The decoder's replacement for invalid bytes, which only the comments of a PEM file may have.
+  private static final String UNDECODABLE = Character.toString(0xFFFD);
+  private static final String NOT_UTF_8 = " is not UTF-8 text; save it as UTF-8";
 
   private final Map<SecurityOption, String> options;
   private final Map<SecurityOption, String> pipes = new HashMap<>();
@@ -121,6 +123,7 @@ final class Security {
     }
     String secret = AROUND_SECRET.matcher(read(file)).replaceAll("");
     String source = file + " " + option(file);
+    Arguments.require(!secret.contains(UNDECODABLE), source + NOT_UTF_8);
     Arguments.require(!secret.isEmpty(), source + " is empty");
     Arguments.require(secret.lines().count() == 1, source + " must have only one line");
     return secret;
@@ -168,10 +171,8 @@ final class Security {
     }
     Path path = Path.of(option(file));
     try (InputStream input = Files.newInputStream(path)) {
-      byte[] bytes = input.readNBytes(FILE_BYTES_MAX);
-      // Windows PowerShell writes UTF-16 with a byte order mark, which is never valid UTF-8.
-      boolean utf16 = bytes.length > 1 && (bytes[0] & 0xFE) == 0xFE;
-      String text = new String(bytes, utf16 ? StandardCharsets.UTF_16 : UTF_8);
+      String text = new String(input.readNBytes(FILE_BYTES_MAX), UTF_8);
+      Arguments.require(!text.contains("\0"), file + " " + path + NOT_UTF_8); // as in UTF-16
       if (!Files.isRegularFile(path)) {
         pipes.put(file, text); // A pipe can be read only once.
       }

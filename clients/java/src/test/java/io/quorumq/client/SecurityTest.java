@@ -8,7 +8,7 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import java.io.IOException;
-import java.nio.charset.StandardCharsets;
+import java.nio.charset.Charset;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.util.List;
@@ -45,7 +45,7 @@ class SecurityTest {
     Path file = Files.writeString(folder.resolve("token"), "\uFEFFold\r\n");
     Security security = new Security(Map.of(SecurityOption.TOKEN_FILE, file.toString()), Map.of());
     assertEquals("Bearer old", security.authorization());
-    Files.writeString(file, "new", StandardCharsets.UTF_16);
+    Files.writeString(file, "new");
     assertTrue(security.hasChanged("Bearer old", security.transport()));
     Files.delete(file);
     assertFalse(security.hasChanged("Bearer new", security.transport()));
@@ -59,6 +59,18 @@ class SecurityTest {
     for (String text : List.of(" \n", "a\nb")) {
       Files.writeString(file, text);
       assertThrows(IllegalArgumentException.class, () -> new Security(options, Map.of()));
+    }
+  }
+
+  @Test
+  void secretFileInAnotherEncodingIsRefused(@TempDir Path folder) throws IOException {
+    Path file = folder.resolve("password");
+    var options = Map.of(SecurityOption.USER, "ann", SecurityOption.PASSWORD_FILE, file.toString());
+    for (String encoding : List.of("UTF-16", "UTF-16LE", "ISO-8859-1")) {
+      Files.writeString(file, "café", Charset.forName(encoding));
+      var error =
+          assertThrows(IllegalArgumentException.class, () -> new Security(options, Map.of()));
+      assertTrue(error.getMessage().endsWith(file + " is not UTF-8 text; save it as UTF-8"));
     }
   }
 
