@@ -7,6 +7,7 @@ A scalar is interpreted by the field that it is for, so a queue can be named `no
 
 from __future__ import annotations
 
+import codecs
 import difflib
 import json
 import re
@@ -30,7 +31,7 @@ _WARNINGS_MAX = 1_000
 _STEP_LENGTH_MAX = 100  # Errors abbreviate longer names.
 _LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 # The first alternative skips an escaped backslash, which must not be taken to begin an escape.
-_SURROGATE_PAIR = re.compile(r"\\\\|(\\ud[89ab][0-9a-f]{2}\\ud[c-f][0-9a-f]{2})", re.IGNORECASE)
+_SURROGATE_PAIR = re.compile(rb"\\\\|(\\ud[89ab][0-9a-f]{2}\\ud[c-f][0-9a-f]{2})", re.IGNORECASE)
 _JSON_NUMBER = re.compile(r"-?(0|[1-9][0-9]{0,30})(\.[0-9]+)?([eE][-+]?[0-9]+)?")
 # PyYAML implements YAML 1.1, in which some of these are text.
 _YAML_1_2_NUMBER = re.compile(r"[-+]?(\.[0-9]+|[0-9]+(\.[0-9]*)?)([eE][-+]?[0-9]+)?|0o[0-7]+")
@@ -255,17 +256,20 @@ def _shown(field: Any, value: Any) -> object:
 
 def parse(data: bytes, limits: Limits = LOCAL_FILE) -> Value:
     """Returns the root value. Errors never quote the file, which may hold a secret by mistake."""
-    text = _decoded(data)
-    if text.lstrip().startswith("{"):  # YAML lacks JSON's escapes for characters such as emoji.
-        text = _SURROGATE_PAIR.sub(_unescaped_pair, text)
+    if len(data) > FILE_BYTES_MAX:
+        raise InvalidDefinitions(f"the file is larger than {FILE_BYTES_MAX >> 20} MiB")
+    # YAML lacks JSON's escapes for characters such as emoji.
+    if data.removeprefix(codecs.BOM_UTF8).lstrip().startswith(b"{"):
+        data = _SURROGATE_PAIR.sub(_unescaped_pair, data)
     try:
-        check_yaml(yaml.parse(text, _LOADER), limits)
-        roots = [Value(node) for node in yaml.compose_all(text, _LOADER)]
+        check_yaml(yaml.parse(data, _LOADER), limits)
+        roots = [Value(node) for node in yaml.compose_all(data, _LOADER)]
     except yaml.MarkedYAMLError as error:
-        raise _syntax_error(error, text) from None
+        raise _syntax_error(error, data) from None
     except yaml.reader.ReaderError as error:
-        line_number = text.partition(chr(error.character))[0].count("\n") + 1
-        raise InvalidDefinitions(f"line {line_number}: {error.reason}") from None
+        line_number = data.count(b"\n", 0, error.position) + 1
+        problem = f"{error.reason}; save the file as UTF-8 text"
+        raise InvalidDefinitions(f"line {line_number}: {problem}") from None
     roots = [root for root in roots if not root.is_null]
     if not roots:
         raise InvalidDefinitions("the file is empty")
@@ -274,28 +278,18 @@ def parse(data: bytes, limits: Limits = LOCAL_FILE) -> Value:
     return roots[0]
 
 
-def _unescaped_pair(match: re.Match[str]) -> str:
+def _unescaped_pair(match: re.Match[bytes]) -> bytes:
     pair = match[1]
-    return str(json.loads(f'"{pair}"')) if pair else match[0]
+    return str(json.loads(b'"%b"' % pair)).encode() if pair else match[0]
 
 
-def _syntax_error(error: Any, text: str) -> InvalidDefinitions:
+def _syntax_error(error: Any, data: bytes) -> InvalidDefinitions:
     mark = error.problem_mark
-    line = "".join(text.splitlines()[mark.line : mark.line + 1])  # It is empty past the last line.
-    hint = "; indent with spaces, not tabs" if line.lstrip(" ").startswith("\t") else ""
+    line = b"".join(data.splitlines()[mark.line : mark.line + 1])  # It is empty past the last line.
+    hint = "; indent with spaces, not tabs" if line.lstrip(b" ").startswith(b"\t") else ""
     problem = ", ".join(filter(None, (error.context, error.problem)))
     location = f"line {mark.line + 1}, column {mark.column + 1}"
     return InvalidDefinitions(f"{location}: {problem}{hint}")
-
-
-def _decoded(data: bytes) -> str:
-    if len(data) > FILE_BYTES_MAX:
-        raise InvalidDefinitions(f"the file is larger than {FILE_BYTES_MAX >> 20} MiB")
-    try:
-        return data.decode(json.detect_encoding(data))
-    except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
-        raise InvalidDefinitions(f"line {line} is not valid Unicode; save it as UTF-8") from None
 
 
 def dump(document: Document) -> str:

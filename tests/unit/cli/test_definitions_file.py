@@ -23,12 +23,24 @@ def test_each_kind_of_catalog_row_has_a_section_unless_it_is_a_secret_or_state()
     "text",
     [
         "---\r\nx-all: &all {name: a}\r\nqueues:\r\n- {<<: *all, name: 007}\r\n- name: 📦 \r\n---",
-        json.dumps({"queues": [{"name": "007"}, {"name": "📦"}]}, indent="\t"),
+        json.dumps({"queues": [{"name": "007"}, {"name": "📦"}]}, indent="\t", ensure_ascii=False),
     ],
     ids=["yaml", "json"],
 )
 def test_files_are_read_as_editors_save_them(text, encoding):
     assert [item.name for item in Definitions(text.encode(encoding), Path()).lines] == ["007", "📦"]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+def test_json_may_escape_a_character_as_a_surrogate_pair(encoding):
+    data = json.dumps({"queues": [{"name": "📦"}]}).encode(encoding)
+    assert [item.name for item in Definitions(data, Path()).lines] == ["📦"]
+
+
+@pytest.mark.parametrize(("encoding", "line"), [("cp1252", 2), ("utf-16-le", 1), ("utf-32", 1)])
+def test_other_encodings_are_refused_with_a_remedy(encoding, line):
+    with pytest.raises(InvalidDefinitions, match=f"line {line}: .* save the file as UTF-8"):
+        parse("queues:\n- name: büro\n".encode(encoding))
 
 
 @pytest.mark.parametrize(
