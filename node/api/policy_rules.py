@@ -15,6 +15,7 @@ from node.store.metadata.policies.matching import lifts_protection as lifts_prot
 from node.store.metadata.policies.matching import matched_kinds as matched_kinds
 from node.store.metadata.policies.patterns import TooManySteps as TooManySteps
 from node.store.metadata.policies.patterns import UnstoredPattern as UnstoredPattern
+from node.store.metadata.policies.patterns import check_new_pattern as check_new_pattern
 from node.store.metadata.policies.patterns import compile_pattern as compile_pattern
 from node.store.metadata.policies.precedence import QUEUE_FIELDS, combine, values_of, with_source
 from node.store.metadata.policies.precedence import STORAGE_FIELDS as STORAGE_FIELDS

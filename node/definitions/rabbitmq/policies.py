@@ -12,6 +12,7 @@ from typing import NamedTuple
 from node.api.policy_rules import (
     ResourceKind,
     UnstoredPattern,
+    check_new_pattern,
     check_policy,
     compile_pattern,
     matched_kinds,
@@ -91,7 +92,7 @@ def by_precedence(policies: Iterable[PlannedPolicy]) -> list[PlannedPolicy]:
 
 def _pattern_fault(pattern: str) -> str:
     try:
-        compile_pattern(pattern)
+        check_new_pattern(pattern)
     except ValueError as error:
         return str(error)
     return ""

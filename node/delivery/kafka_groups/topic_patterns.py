@@ -16,7 +16,7 @@ from node.base.work.pace import paced
 from node.delivery.kafka_groups.model import GroupError, GroupRefused
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.holding_queues import held_for
-from node.store.metadata.policies.patterns import NamePattern
+from node.store.metadata.policies.patterns import NamePattern, check_new_pattern
 from node.store.metadata.survey import surveyed_topics
 
 REGEX_BYTES_MAX = 950
@@ -36,7 +36,7 @@ def compile_regex(text: str) -> NamePattern:
             raise ValueError(f"is longer than {REGEX_BYTES_MAX} bytes")
         if found := _NOT_IN_RE2.search(text):
             raise ValueError(f"has {found[0]}, which is not RE2/J syntax")
-        NamePattern(text)  # Rejects unbalanced parentheses, which could escape the anchors below.
+        check_new_pattern(text)  # Unbalanced parentheses could escape the anchors below.
         return NamePattern(rf"\A(?:{text}\E)\z")
     except ValueError as error:
         why = f"the regular expression {error}"

@@ -31,7 +31,7 @@ from node.messaging.mirrors.context import MirrorContext
 from node.messaging.mirrors.coordinator import RETRY_S_MAX, MirrorCoordinator
 from node.messaging.mirrors.failback.extents import Extents
 from node.messaging.mirrors.failback.replacement import is_conflict
-from node.messaging.mirrors.feed.catalog import CatalogFeed, checked_selection
+from node.messaging.mirrors.feed.catalog import CatalogFeed, check_new_selection
 from node.messaging.mirrors.feed.logs import LogFeed
 from node.messaging.mirrors.feed.streams import FeedStreams
 from node.messaging.mirrors.places import CopiedPlaces
@@ -369,7 +369,7 @@ def _check_creation(request: pb.CreateMirrorRequest) -> None:
     if not _NAME.fullmatch(request.name):
         raise bad_request("name", "must have 1 to 100 characters of A-Za-z0-9._-")
     _check_size(request)
-    checked_selection(config)
+    check_new_selection(config)
     try:
         query = urlsplit(config.source).query
     except ValueError:

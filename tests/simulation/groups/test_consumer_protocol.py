@@ -96,7 +96,7 @@ async def test_an_expression_follows_new_grown_and_recreated_topics(cluster, con
         for row in one.assignment.topic_partitions
     ]
     assert {row.topic_id for row in rows if row.topic_name == "ordinals"} == {created.topic_id}
-    for bad in ("a)(b", "(?=a)", r"(a)\1", "a" * 2_000):
+    for bad in ("a)(b", "(?=a)", r"(a)\1", "a" * 2_000, r"(?:\B){6000}"):
         assert await consumer("c", regex=bad).beat() == "INVALID_REGULAR_EXPRESSION"
     assert await settle(consumer("d", "other", (), regex="(.*)*(.*)*(.*)*!")) == [0]
 

@@ -27,6 +27,13 @@ async def test_a_pattern_that_matches_nothing_is_a_notice(source, standby, *, fo
 
 
 @two_sites(nodes=1)
+async def test_a_pattern_that_would_match_slowly_is_refused(source, standby):
+    with pytest.raises(QuorumqError, match="repeats a group too often"):
+        await standby.mirror(pattern=r"a*a*a*(?:\B){6000}[bc]")
+    assert not source.catalog.mirror_by_name
+
+
+@two_sites(nodes=1)
 async def test_a_paused_mirror_does_not_claim_to_be_current(source, standby):
     await create_queue(source, "jobs", "shared")
     await standby.mirror()

@@ -32,6 +32,7 @@ from node.store.metadata.objects.group_records import record_of
 from node.store.metadata.objects.model import StoredObject
 from node.store.metadata.objects.schedule_sessions import awaited_session
 from node.store.metadata.partition_router import client_endpoint
+from node.store.metadata.policies.patterns import check_new_pattern
 from node.store.metadata.routing.model import StoredExchange
 from node.store.metadata.topics.model import NamedProducer, Subscription, Topic, is_short_name
 from node.v1 import mirror_feed_pb2 as pb
@@ -56,6 +57,14 @@ def checked_selection(config: MirrorConfig) -> Selection:
     """Returns the rows that a mirror's config selects. Raises RequestRefused for a bad pattern."""
     try:
         return selection_of(config.SerializeToString(deterministic=True))
+    except ValueError as error:
+        raise bad_request("config.pattern", str(error)) from None
+
+
+def check_new_selection(config: MirrorConfig) -> None:
+    """Raises RequestRefused for a bad pattern, even one that a stored mirror may keep."""
+    try:
+        check_new_pattern(config.pattern)
     except ValueError as error:
         raise bad_request("config.pattern", str(error)) from None
 
@@ -94,6 +103,7 @@ class CatalogFeed:
             if row.number:  # Only a stored mirror has a number.
                 await self._context.change(row)
             else:
+                check_new_selection(request.config)
                 await self._context.access.submit(lambda: self._creation(row), Done, deadline)
         if request.hands_over:
             for finish in self._context.handed_over:
@@ -141,9 +151,11 @@ class CatalogFeed:
             lambda: catalog.mirror_counters.changes != request.after_changes,
             min(request.wait_ms / 1000, _WAIT_S_MAX, deadline.left_s()),
         )
-        selection = checked_selection(request.config)
         if request.name:
             selection = await attached_selection(self._context, request.name)
+        else:
+            check_new_selection(request.config)
+            selection = checked_selection(request.config)
         endpoints = (client_endpoint(member.advertised) for member in catalog.machines())
         response = pb.ReadCatalogResponse(
             cluster_id=catalog.cluster_id,

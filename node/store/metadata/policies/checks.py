@@ -6,7 +6,7 @@ import json
 
 from cluster.controller.model import REPLICATION_FACTOR_MAX
 from node.base.rpc.field_masks import refuse_unknown_fields
-from node.store.metadata.policies.patterns import compile_pattern
+from node.store.metadata.policies.patterns import check_new_pattern
 from node.store.metadata.policies.precedence import DEAD_LETTER_FIELDS, TOPIC_LIMITS, values_of
 from node.store.metadata.topics.delivery_controls import control_violations
 from node.store.metadata.topics.queue_settings import TEXT_BYTES_MAX, check_values
@@ -35,7 +35,7 @@ def check_policy(policy: pb.Policy) -> None:
     if not 0 < len(policy.name.encode()) <= TEXT_BYTES_MAX:
         raise bad_config("policy.name", f"must have 1 to {TEXT_BYTES_MAX} bytes")
     try:
-        compile_pattern(policy.pattern)
+        check_new_pattern(policy.pattern)
     except ValueError as error:
         raise bad_config("policy.pattern", str(error)) from None
     if policy.target not in pb.PolicyTarget.values():

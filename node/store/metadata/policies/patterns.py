@@ -11,6 +11,7 @@ import pcre2
 PATTERN_BYTES_MAX = 1_000
 PATTERN_STEPS_MAX = 10_000
 UNSTORED_BYTES_MAX = 16_384
+REPEATED_BYTES_MAX = 2_048  # what counted repetitions may add to a compiled pattern
 
 _COMPILED_BYTES_MAX = 65_536  # PCRE2 refuses to compile more.
 _STEPS_OF_LARGEST = 300  # the step limit of an UnstoredPattern of that size
@@ -20,6 +21,8 @@ _COPIES_MAX = 512
 # `(*LIMIT_MATCH)`, which could raise the limit.
 _UNBOUNDED = re.compile(r"\\[1-9gk]|\(\?(?:P[=>]|R|&|[+-]?[0-9])|\(\*")
 _RECURSION_OR_VERB = re.compile(r"\\g[<']|\(\?(?:P>|R|&|[+-]?[0-9])|\(\*")
+# `{n}`, `{n,}` or `{n,m}`, but not a character code such as `\o{101}`.
+_COUNTS = re.compile(rb"(?<!\\[oux])\{\s*([0-9]+)\s*(?:,[0-9\s]*)?\}")
 # A group without nested groups, classes, escapes or comments. A `|` in it has no effect outside it.
 _PLAIN_GROUP = re.compile(r"\([^()\[\\#]*\)")
 # An optional `^`, and then the literal characters that no quantifier makes optional.
@@ -63,6 +66,22 @@ class NamePattern:
 compile_pattern = lru_cache(maxsize=4_096)(NamePattern)
 
 
+def check_new_pattern(text: str) -> None:
+    """Raises ValueError unless a request may introduce this NamePattern. Stored ones are exempt.
+
+    PCRE2 compiles `(?:\\B){6000}` into 6,000 copies of the group, and runs through all of them in
+    one step, so the step limit does not bound the time. Optional copies count as a step each.
+    """
+    NamePattern(text)
+    data = text.encode()
+    required = _COUNTS.sub(rb"{\1}", data)
+    unrepeated = _COUNTS.sub(lambda counts: b"{%d}" % min(int(counts[1]), 1), data)
+    if required == unrepeated:
+        return
+    if _compiled_bytes(required) - _compiled_bytes(unrepeated) > REPEATED_BYTES_MAX:
+        raise ValueError("repeats a group too often; lower the count in braces, or use + instead")
+
+
 class TooManySteps(Exception):
     """It is unknown whether the pattern occurs in the name."""
 
@@ -101,6 +120,11 @@ def _compiled(data: bytes, steps: int, flags: int = 0) -> pcre2.Pattern:
         return pcre2.compile(whole, flags, jit=False)
     except pcre2.LibraryError as error:
         raise ValueError(f"is not a regular expression: {error}") from None
+
+
+def _compiled_bytes(data: bytes) -> int:
+    """Returns an upper estimate of a compiled pattern's size."""
+    return _COMPILED_BYTES_MAX // _copies_that_compile(data)
 
 
 def _copies_that_compile(data: bytes) -> int:

@@ -6,9 +6,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from node.base.rpc.errors import RequestRefused
+from node.store.metadata.mirrors.selection import selection_of
+from node.store.metadata.policies.checks import check_policy
 from node.store.metadata.policies.matching import PolicySet, ResourceKind, Subject
-from node.store.metadata.policies.patterns import NamePattern
+from node.store.metadata.policies.patterns import NamePattern, check_new_pattern
 from quorumq.v1 import policies_pb2 as pb
+from quorumq.v1.mirrors_pb2 import MirrorConfig
 
 PIECES = [
     "a",
@@ -72,6 +76,47 @@ def test_the_literal_start_changes_no_result(pieces, name):
 def test_refusals(pattern):
     with pytest.raises(ValueError, match=r"^(is|has) "):
         NamePattern(pattern)
+
+
+@pytest.mark.parametrize(
+    "pattern",
+    [
+        r"a*a*a*(?:\B){6000}[bc]",
+        r"(?:\B){6000,}",
+        r"(?:(?:\B){70}){70,71}",
+        r"(?x)(?:\B) {6000}",
+        "(?:" + r"\B" * 400 + "){10}",
+        r"[0-\o{71}]?(?:\B){6000}",
+        r"(?:x|y){0,255}(?:\B){1000}",
+    ],
+    ids=lambda pattern: pattern[:30],
+)
+def test_a_policy_cannot_require_thousands_of_operations_in_one_step(pattern):
+    with pytest.raises(RequestRefused, match="repeats a group too often"):
+        check_policy(pb.Policy(name="p", pattern=pattern))
+
+
+@pytest.mark.parametrize(
+    "pattern",
+    [
+        "^([a-z0-9]|-){3,255}$",
+        "^[a-z]{900}$",
+        "^(?:[0-9a-f]{2}:){32}$",
+        r"(?<=a{1,3})\o{101}{2}",
+        "|".join(rf"queue-{number}\d{{3}}" for number in range(70)),
+        "[ab]" * 240 + "(?:c){2}",
+    ],
+    ids=lambda pattern: pattern[:30],
+)
+def test_long_patterns_and_optional_repetitions_are_accepted(pattern):
+    check_new_pattern(pattern)
+
+
+def test_a_stored_pattern_with_too_many_repetitions_still_matches():
+    pattern = r"b(?:\B){6000}a"
+    policy = pb.Policy(name="p", pattern=pattern, target=pb.POLICY_TARGET_ALL)
+    assert PolicySet([policy]).matching(SUBJECTS[1]) != PolicySet([]).matching(SUBJECTS[1])
+    assert selection_of(MirrorConfig(pattern=pattern).SerializeToString()).has_name("ba")
 
 
 POLICIES = st.builds(
