@@ -30,6 +30,8 @@ from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from cachetools import FIFOCache
+
 from cluster.addresses import split_host_port
 from cluster.controller.catalog import Catalog
 from cluster.founding import GREET, REGISTER
@@ -79,7 +81,7 @@ class Admission:
         self._initial_peers = initial_peers
         self._admitted: dict[int, Peer] = {}  # by node id
         self._examining: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
-        self._duplicates: dict[str, _Duplicate] = {}  # by boot id, with the latest attempt last
+        self._duplicates = FIFOCache[str, _Duplicate](_DUPLICATES_MAX)  # by boot id
 
     async def admit(self, peer: Peer, source: str, method: str) -> None:
         """Implements cluster.interfaces.Receiver.admit."""
@@ -203,8 +205,6 @@ class Admission:
             logger.error("%s. It advertises %s", warning, address)
         now = asyncio.get_running_loop().time()
         self._duplicates[peer.boot_id] = _Duplicate(reason, warning, now)
-        if len(self._duplicates) > _DUPLICATES_MAX:
-            del self._duplicates[next(iter(self._duplicates))]
 
 
 def _is_another_process(greeting: pb.GreetResponse, peer: Peer) -> bool:

@@ -142,6 +142,10 @@ EXCEPTIONS = {
 # The third-party libraries of each package, apart from protobuf.
 LIBRARIES = {
     "cluster": "grpc google_crc32c",
+    **dict.fromkeys(
+        ("cluster.admission", "node.api", "node.delivery", "node.log", "node.protocols"),
+        "cachetools",
+    ),
     "node.cli": "click rich uvloop",
     **dict.fromkeys(_each("node.definitions.parse", "document limits"), "yaml"),
     "node.store.objects": "boto3 botocore urllib3",

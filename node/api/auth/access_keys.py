@@ -9,6 +9,8 @@ import hmac
 import re
 import secrets
 
+from cachetools import FIFOCache
+
 from node.api.auth.credentials import SignedRequest
 from node.base.rpc.errors import RequestRefused
 from node.store.metadata.security.model import StoredToken
@@ -48,7 +50,7 @@ class SigningKeys:
     """Verifies signatures, and caches the key that is derived for each day and region."""
 
     def __init__(self) -> None:
-        self._derived: dict[tuple[int, str], bytes] = {}  # by row number and scope, oldest first
+        self._derived = FIFOCache[tuple[int, str], bytes](_SIGNING_KEYS_MAX)  # by row and scope
 
     def matches(self, key: StoredToken, request: SignedRequest) -> bool:
         if not key.signing_secret:
@@ -60,8 +62,6 @@ class SigningKeys:
             return False
         # Only verified requests fill the cache, so a caller without a key cannot flush it.
         self._derived[cache_key] = derived
-        if len(self._derived) > _SIGNING_KEYS_MAX:
-            del self._derived[next(iter(self._derived))]
         return True
 
 

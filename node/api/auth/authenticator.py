@@ -8,7 +8,9 @@ import secrets
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from math import inf
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
+
+from cachetools import FIFOCache
 
 from cluster.api import Cluster
 from cluster.controller.commands import Done
@@ -41,8 +43,6 @@ if TYPE_CHECKING:
     from node.api.auth.oidc import OidcVerifier
     from node.api.auth.providers.accounts import ExternalAccounts
     from node.api.auth.single_sign_on import SingleSignOn
-
-T = TypeVar("T")
 
 _REMEMBERED_MAX = 10_000
 GROUPS_CHANGED = "the account's groups have changed"
@@ -90,16 +90,17 @@ class _CredentialCache:
 
     def __init__(self) -> None:
         self._key = secrets.token_bytes(32)
-        self.verified: dict[bytes, Principal] = {}  # by fingerprint
-        self.last_passwords: dict[bytes, bytes] = {}  # fingerprints, by connection and user
+        self.verified = FIFOCache[bytes, Principal](_REMEMBERED_MAX)  # by fingerprint
+        # These are fingerprints, by connection and user.
+        self.last_passwords = FIFOCache[bytes, bytes](_REMEMBERED_MAX)
         # For each host and wrong password, this holds the user's row at the time and the reason.
-        self.refused: dict[bytes, tuple[StoredUser | None, str]] = {}
+        self.refused = FIFOCache[bytes, tuple[StoredUser | None, str]](_REMEMBERED_MAX)
 
     def connection_key(self, credentials: Password, origin: Origin) -> bytes:
         return self.digest(origin.connection_id, origin.host, credentials.user)
 
     def remember(self, credentials: Password | BearerToken, principal: Principal) -> Principal:
-        _store(self.verified, self.fingerprint(credentials), principal)
+        self.verified[self.fingerprint(credentials)] = principal
         return principal
 
     def fingerprint(self, credentials: Password | BearerToken) -> bytes:
@@ -253,7 +254,7 @@ class Authenticator:
         if is_fresh and credentials.user not in self._upgrading:
             await self._upgrade(credentials, principal)
         key = self._cache.connection_key(credentials, origin)
-        _store(self._cache.last_passwords, key, self._cache.fingerprint(credentials))
+        self._cache.last_passwords[key] = self._cache.fingerprint(credentials)
         return principal
 
     async def _attempt_password(self, credentials: Password, host: str) -> Principal:
@@ -269,7 +270,7 @@ class Authenticator:
             try:
                 return self._valid(await self._verify_password(credentials, user))
             except RequestRefused as refused:
-                _store(self._cache.refused, fingerprint, (user, refused.error.message))
+                self._cache.refused[fingerprint] = user, refused.error.message
                 raise
 
     async def _attempt_proof(self, proof: ScramProof, host: str) -> Principal:
@@ -454,12 +455,6 @@ class Authenticator:
         if self._oidc is None:
             raise _rejected("the token looks like a JWT, but OIDC is not configured on this node")
         return self._cache.remember(token, await self._oidc.verify(token.secret))
-
-
-def _store(cache: dict[bytes, T], fingerprint: bytes, value: T) -> None:
-    if len(cache) >= _REMEMBERED_MAX:
-        del cache[next(iter(cache))]
-    cache[fingerprint] = value
 
 
 def _rejected(why: str) -> RequestRefused:

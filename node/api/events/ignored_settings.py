@@ -6,9 +6,10 @@ which setting of which resource is not honoured.
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Iterable
 from dataclasses import replace
+
+from cachetools import FIFOCache
 
 from node.api.context import RequestContext
 from node.api.events.changes import caller_of
@@ -33,7 +34,7 @@ class IgnoredSettings:
         self._access = access
         self._log = log
         # This covers the time until an event is written, and that after a full log has evicted it.
-        self._reported = OrderedDict[tuple[EventResource, str, str], None]()
+        self._reported = FIFOCache[tuple[EventResource, str, str], None](_REMEMBERED_MAX)
 
     def of_queue(self, name: str, settings: Iterable[str], context: RequestContext) -> None:
         """Reports settings of a named queue, or of one of its consumers or messages."""
@@ -75,6 +76,4 @@ class IgnoredSettings:
         if key in self._reported:
             return False
         self._reported[key] = None
-        if len(self._reported) > _REMEMBERED_MAX:
-            self._reported.popitem(last=False)
         return True

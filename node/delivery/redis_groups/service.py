@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from itertools import count
 from typing import NamedTuple, TypeVar
 
+from cachetools import FIFOCache
 from google.protobuf.message import Message
 
 from cluster.api import RandomSource
@@ -109,7 +110,8 @@ class RedisGroupService:
         self._caller = 0  # a random id of this process, chosen at its first step
         self._sequences = count(1)
         self._awaited: dict[Group, dict[int, None]] = {}  # unanswered sequences, in rising order
-        self._drained: dict[Group, None] = {}  # groups whose last read took all that was there
+        # The last read of these groups took all that was there.
+        self._drained = FIFOCache[Group, None](_DRAINED_MAX)
 
     async def step(
         self,
@@ -289,8 +291,6 @@ class RedisGroupService:
         self._drained.pop(group, None)
         if is_woken or len(outcome.result.entries.ms) < step.count:
             self._drained[group] = None
-            if len(self._drained) > _DRAINED_MAX:
-                del self._drained[next(iter(self._drained))]
         return outcome
 
     async def wait(self, queues: Sequence[WaitQueue], since_ms: int, count: int) -> WaitQueue:

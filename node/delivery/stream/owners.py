@@ -20,6 +20,8 @@ import logging
 from collections.abc import Iterator
 from functools import partial
 
+from cachetools import FIFOCache
+
 from cluster.tasks import TaskGroup
 from node.base.rpc.errors import RequestRefused, ignoring, refused_of
 from node.delivery.liveness.timeouts import ConsumerTimeouts
@@ -60,7 +62,7 @@ class PartitionOwners:
         self._owner_timeouts = OwnerTimeouts(router, timeouts, self._start_expiry)
         self._groups: dict[_GroupKey, TimedGroup] = {}
         self._shrinking: dict[_GroupKey, None] = {}  # Members of these have left or timed out.
-        self._kicked: dict[tuple[int, str], str] = {}  # messages by group and session id
+        self._kicked = FIFOCache[tuple[int, str], str](_KICKED_MAX)  # messages by group and session
         self.share = router.offer("partition.share", self._share, relays=True)
         self.take = router.offer("partition.take", self._take, relays=True)
         self.give_back = router.offer("partition.give_back", self._give_back, relays=True)
@@ -221,8 +223,6 @@ class PartitionOwners:
             return is_known or owns
         if group is not None and is_known:
             self._kicked[local.group_id, session_id] = request.message
-            if len(self._kicked) > _KICKED_MAX:
-                del self._kicked[next(iter(self._kicked))]
             group.remove(session_id)
         if stored is None or owner is None or owner.session_id != session_id:
             return is_known

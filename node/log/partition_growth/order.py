@@ -15,6 +15,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
 
+from cachetools import FIFOCache
+
 from cluster.tasks import TaskGroup
 from node.base.background.coalescer import Coalescer
 from node.base.rpc.call import Deadline
@@ -46,7 +48,8 @@ class GrowthOrder:
     def __init__(self, router: PartitionRouter, tasks: TaskGroup) -> None:
         self._router = router
         self._waiting = Coalescer(tasks, "growth order", self._answer_all)
-        self._blockers: dict[_Key, int] = {}  # a partition that was behind at the last inquiry
+        # Each value is a partition that was behind at the last inquiry.
+        self._blockers = FIFOCache[_Key, int](_BLOCKERS_MAX)
         self._boundary = router.offer(
             "subscription.boundary",
             _boundary_here,
@@ -114,8 +117,6 @@ class GrowthOrder:
             ]
             blockers = await behind(with_records)
         if blockers:
-            if len(self._blockers) >= _BLOCKERS_MAX:
-                del self._blockers[next(iter(self._blockers))]
             self._blockers[key] = blockers[0]
         return not blockers
 

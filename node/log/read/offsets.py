@@ -10,6 +10,8 @@ import asyncio
 from collections.abc import Sequence
 from functools import partial
 
+from cachetools import FIFOCache
+
 from node.base.records.batches import first_created, records_of
 from node.base.records.ingest import NUMBER_MAX
 from node.base.records.sparse import surviving
@@ -46,7 +48,7 @@ class Offsets:
         )
         # By group and time: all records below this offset were created earlier. That stays true, so
         # a long search can resume where an earlier one timed out.
-        self._searched: dict[tuple[int, int], int] = {}
+        self._searched = FIFOCache[tuple[int, int], int](_SEARCHES_MAX)
 
     async def of_partition(
         self,
@@ -172,10 +174,7 @@ class Offsets:
                     self._searched.pop(key, None)
                     return min(found, end)
             offset = end if search.resume_offset is None else search.resume_offset
-            self._searched.pop(key, None)  # The oldest entry is evicted first.
             self._searched[key] = min(offset, end)
-            if len(self._searched) > _SEARCHES_MAX:
-                del self._searched[next(iter(self._searched))]
             await asyncio.sleep(0)  # The search has scanned up to 1,000 rows.
         return end
 

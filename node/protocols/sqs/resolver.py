@@ -6,6 +6,8 @@ import re
 from collections.abc import Callable, Sequence
 from urllib.parse import unquote
 
+from cachetools import FIFOCache
+
 from node.api.auth.options import AuthMode
 from node.api.broker import BrokerApi
 from node.api.names import unescape
@@ -33,7 +35,7 @@ class QueueResolver:
         self.account = account
         self.api = api
         self._region = region
-        self._parsed: dict[str, SqsQueue] = {}
+        self._parsed = FIFOCache[str, SqsQueue](_CACHED_MAX)
 
     async def queue_of(self, call: SqsCall) -> SqsQueue:
         """Returns the queue that QueueUrl names, or else the request's path. Raises SqsError."""
@@ -124,8 +126,6 @@ class QueueResolver:
     def parsed(self, queue: Queue) -> SqsQueue:
         cached = self._parsed.get(queue.subscription_id)
         if cached is None or cached.queue is not queue:
-            if len(self._parsed) >= _CACHED_MAX:
-                self._parsed.clear()
             cached = self._parsed[queue.subscription_id] = SqsQueue(queue)
         return cached
 

@@ -28,6 +28,8 @@ from itertools import count
 from math import inf
 from typing import NamedTuple
 
+from cachetools import FIFOCache
+
 from cluster.tasks import TaskGroup
 from node.api.auth.credentials import Password, ProviderUnavailable
 from node.api.auth.failed_logins import FailedLogins
@@ -113,7 +115,7 @@ class ExternalAccounts:
         self._numbers = count()
         self._by_fingerprint: dict[bytes, _Account] = {}
         self._by_proof: dict[str, _Account] = {}
-        self._denied_at: dict[bytes, float] = {}  # by fingerprint, oldest first
+        self._denied_at = FIFOCache[bytes, float](_DENIALS_MAX)  # by fingerprint
         self._running: dict[bytes, asyncio.Task[Principal | RequestRefused]] = {}
         self._local = LocalSecrets((), (), root_token)
         self._local_edits = -1  # the catalog's `edits` that `_local` reflects
@@ -281,9 +283,6 @@ class ExternalAccounts:
     def _note_denial(self, fingerprint: bytes) -> None:
         if account := self._by_fingerprint.get(fingerprint):
             self._forget(account)
-        self._denied_at.pop(fingerprint, None)
-        if len(self._denied_at) >= _DENIALS_MAX:
-            del self._denied_at[next(iter(self._denied_at))]
         self._denied_at[fingerprint] = self._now()
 
     def _forget(self, account: _Account) -> None:
