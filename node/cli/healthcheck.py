@@ -6,9 +6,11 @@ needs from the command line and the environment of the container's node.
 
 from __future__ import annotations
 
+import http.client
 import os
-import socket
+import ssl
 import sys
+from contextlib import closing
 
 _TIMEOUT_S = 4.0
 _PROGRAMS = ("quorumq", "node")  # The second is `python -m node`.
@@ -91,31 +93,29 @@ def _probe(settings: dict[str, str]) -> int:
     has_peers = "," in settings.get("peers", "")
     path = "/healthz" if has_peers else "/readyz"
     try:
-        answer = _get(settings["metrics_listen"], path, tls=bool(settings.get("tls_cert_file")))
-    except OSError as error:
+        with closing(_connection(settings)) as connection:
+            connection.request("GET", path)
+            answer = connection.getresponse()
+            print(answer.read().decode(errors="replace").strip())
+    except (OSError, http.client.HTTPException) as error:
         print(f"{path}: {error}")
         return 1
-    head, _, body = answer.partition("\r\n\r\n")
-    print(body.strip())
-    return 0 if head.split()[1:2] == ["200"] else 1
+    return 0 if answer.status == 200 else 1
 
 
-def _get(endpoint: str, path: str, *, tls: bool) -> str:
-    host, _, port = endpoint.strip().rpartition(":")
+def _connection(settings: dict[str, str]) -> http.client.HTTPConnection:
+    """Unlike urllib, http.client ignores the proxies that the environment names."""
+    host, _, port = settings["metrics_listen"].strip().rpartition(":")
     host = host.strip("[]")
-    address = "127.0.0.1" if host in _WILDCARD_HOSTS else host, int(port)
-    connection = socket.create_connection(address, _TIMEOUT_S)
-    if tls:
-        import ssl
-
-        # The request has no secret, and the certificate need not name the local address.
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.check_hostname = False
-        context.verify_mode = ssl.CERT_NONE
-        connection = context.wrap_socket(connection)
-    with connection, connection.makefile("rb") as answer:
-        connection.sendall(f"GET {path} HTTP/1.0\r\n\r\n".encode())
-        return answer.read().decode(errors="replace")
+    if host in _WILDCARD_HOSTS:
+        host = "127.0.0.1"
+    if not settings.get("tls_cert_file"):
+        return http.client.HTTPConnection(host, int(port), timeout=_TIMEOUT_S)
+    # The request has no secret, and the certificate need not name the local address.
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    return http.client.HTTPSConnection(host, int(port), timeout=_TIMEOUT_S, context=context)
 
 
 if __name__ == "__main__":

@@ -20,7 +20,10 @@ def test_flags_override_variables_which_override_the_file(tmp_path):
 
 
 @pytest.mark.parametrize(("peers", "code"), [("", 1), ("1=a:9500", 1), ("1=a:9500,2=b:9500", 0)])
-async def test_only_a_node_with_peers_is_healthy_before_it_is_ready(peers, code):
+async def test_only_a_node_with_peers_is_healthy_before_it_is_ready(peers, code, monkeypatch):
+    monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{free_ports(1)[0]}")
+    monkeypatch.setenv("no_proxy", "")
+
     async def pages(path):
         return (200, b"ok") if path == "/healthz" else (503, b"not ready")
 
