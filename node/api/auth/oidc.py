@@ -15,6 +15,7 @@ from node.api.auth.issuer_requests import discover, endpoint_in, get_document
 from node.api.auth.options import OidcOptions
 from node.api.auth.permissions import AuthMethod, Principal, is_garbled, is_provider_group
 from node.api.auth.providers.provider import ProviderFailed
+from node.base.background.timing import backoff_s
 from node.base.rpc.errors import RequestRefused
 
 logger = logging.getLogger(__name__)
@@ -72,11 +73,14 @@ class OidcVerifier:
 
     async def refresh_keys(self) -> NoReturn:
         """Fetches the keys periodically, so that a withdrawn key stops being accepted."""
-        retry_s = FETCH_INTERVAL_S_MIN
+        failures = 0
         while True:
-            is_current = await self._fetch()
-            await asyncio.sleep(KEYS_REFRESH_S if is_current else retry_s)
-            retry_s = FETCH_INTERVAL_S_MIN if is_current else min(2 * retry_s, KEYS_REFRESH_S)
+            if await self._fetch():
+                failures = 0
+                await asyncio.sleep(KEYS_REFRESH_S)
+            else:
+                failures += 1
+                await asyncio.sleep(backoff_s(failures, FETCH_INTERVAL_S_MIN, KEYS_REFRESH_S))
 
     async def verify(self, token: str) -> Principal:
         """Raises RequestRefused: UNAUTHENTICATED, or THROTTLED while keys cannot be fetched."""

@@ -8,6 +8,7 @@ partition's leader.
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack, suppress
 from dataclasses import dataclass
@@ -26,6 +27,7 @@ from node.api.redis_streams.removal import (
     report_deletions,
     report_removal,
 )
+from node.base.background.timing import backoff_s
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
 from node.base.work.pace import paced
@@ -347,20 +349,20 @@ class StreamGroupApi:
     ) -> None:
         """Waits for a stream to have entries and reads it, until a read has a reply or is refused.
         The timeout interrupts only the wait, because a read that has begun delivers entries."""
-        backoff_s = 0.0
-        while True:
+        pause_s = 0.0
+        for empty_reads in itertools.count(1):
             queues = {_wait_queue(read, ticket.context): read for read in reversed(reads)}
             wait = partial(self._service.wait, list(queues), since_ms, reads[0].step.count)
             woken = None
             with suppress(TimeoutError), while_waiting():
                 async with asyncio.timeout_at(until):
-                    await asyncio.sleep(backoff_s)
+                    await asyncio.sleep(pause_s)
                     woken = queues[await ticket.guard(wait)]
             if woken is None or not await self._read(woken, ticket, is_woken=True):
                 return
             if woken.has_reply:
                 return
-            backoff_s = min(max(2 * backoff_s, _BACKOFF_S_MIN), _BACKOFF_S_MAX)
+            pause_s = backoff_s(empty_reads, _BACKOFF_S_MIN, _BACKOFF_S_MAX)
 
     async def _read(self, read: StreamRead, ticket: Ticket, *, is_woken: bool = False) -> bool:
         """Returns False if the read is refused."""

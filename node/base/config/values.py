@@ -10,6 +10,7 @@ from fractions import Fraction
 from pathlib import Path
 
 from cluster.addresses import split_host_port
+from node.base.units import shown_size
 
 _QUANTITY = re.compile(r"([0-9]{1,30}(?:\.[0-9]{1,30})?|\.[0-9]{1,30})\s*([A-Za-z]+)\s*")
 _DURATION = re.compile(f"(?:{_QUANTITY.pattern})+")
@@ -217,8 +218,6 @@ def _pairs(value: object, form: str) -> list[tuple[object, object]]:
 
 def show(value: object, name: str) -> str:
     """Formats a default for people, with a unit if it is a size."""
-    if isinstance(value, int) and "bytes" in name:
-        for unit in ("TiB", "GiB", "MiB", "KiB"):
-            if value and value % _UNIT_BYTES[unit.lower()] == 0:
-                return f"{value // _UNIT_BYTES[unit.lower()]} {unit}"
+    if isinstance(value, int) and value and "bytes" in name:
+        return shown_size(value)
     return str(value)

@@ -6,12 +6,8 @@ from datetime import datetime
 
 from node.base.field_text import OPTIONAL_LIMITS, UNLIMITED
 from node.base.units import shown_bytes as shown_bytes
-from node.base.units import shown_duration
+from node.base.units import shown_duration, shown_size
 
-_SIZE_UNITS = (
-    *(("TiB", 1 << 40), ("TB", 10**12), ("GiB", 1 << 30), ("GB", 10**9)),
-    *(("MiB", 1 << 20), ("MB", 10**6), ("KiB", 1 << 10)),
-)
 _TIME_ENDINGS = ("_at_ms", "timestamp_ms", "_time_ms", "until_ms", "now_ms")
 # Offsets have no separators, so that they can be pasted into a command.
 _OFFSET_WORDS = frozenset(("offset", "position", "floor"))
@@ -31,7 +27,7 @@ def shown_quantity(field: str, value: int) -> str | None:
     if "ms" in words:
         return shown_duration(value, is_exact=_MEASURED.isdisjoint(words))
     if "bytes" in words:
-        return _shown_size(value) + ("/s" if "per" in words else "")
+        return shown_size(value) + ("/s" if "per" in words else "")
     return None
 
 
@@ -45,11 +41,3 @@ def shown_time(ms: int) -> str:
     except (ValueError, OverflowError, OSError):
         return str(ms)
     return moment.isoformat(sep=" ", timespec="milliseconds")
-
-
-def _shown_size(count: int) -> str:
-    """Keeps the unit in which a limit was probably given."""
-    for unit, factor in _SIZE_UNITS:
-        if count % factor == 0 and 0 < count // factor < 1024:
-            return f"{count // factor} {unit}"
-    return shown_bytes(count)

@@ -19,6 +19,7 @@ from collections.abc import Callable
 from enum import IntEnum, auto
 
 from cluster.loop_pass import Stage, running_pass
+from node.base.background.timing import backoff_s
 from node.base.system_calls import unsent_bytes
 from node.base.work.budget import WorkBudget
 from node.base.work.steps import Steps
@@ -83,7 +84,7 @@ class Output:
         self.busy_until = 0.0
         self._has_sent_large = False
         self._retry_timer: asyncio.TimerHandle | None = None  # Set while deliveries are held back.
-        self._retry_s = _RETRY_S
+        self._retries = 0
 
     def send(self, frames: bytes) -> None:
         """Collects frames. All those of one turn of the event loop leave in one write."""
@@ -269,15 +270,16 @@ class Output:
             # It waits for its own client, so it gives up its place among the budget's waiters.
             self._budget.forget(self)
         elif self._budget.admits(self, self._risk()):
-            self._retry_s = _RETRY_S
+            self._retries = 0
             return False
         self._retry_later()
         return True
 
     def _retry_later(self) -> None:
         if self._retry_timer is None:
-            self._retry_timer = asyncio.get_running_loop().call_later(self._retry_s, self.retry)
-            self._retry_s = min(2 * self._retry_s, _RETRY_S_MAX)
+            self._retries += 1
+            pause_s = backoff_s(self._retries, _RETRY_S, _RETRY_S_MAX)
+            self._retry_timer = asyncio.get_running_loop().call_later(pause_s, self.retry)
 
     def retry(self) -> None:
         """Resumes deliveries that were held back, or sets the timer again."""
