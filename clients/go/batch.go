@@ -13,7 +13,7 @@ import (
 const (
 	recordsMax          = 100_000
 	scheduledRecordsMax = 50_000
-	dedupRecordsMax     = 1_000
+	dedupRecordsMax     = 1_000 // This library's own limit; nodes accept recordsMax.
 
 	// batchOverhead is the memory of a batch apart from its records: the struct, its channel and a queue entry.
 	batchOverhead = 400

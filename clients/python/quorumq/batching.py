@@ -28,7 +28,8 @@ from quorumq.records import RecordMetadata, decompressed, zstd_compressed
 from quorumq.v1 import messaging_pb2, records_pb2
 
 RECORDS_MAX = 100_000  # in a batch, by the contract
-DEDUP_RECORDS_MAX = 1_000  # in a batch with dedup ids, since older nodes accept no more
+# This library's limit for a batch with dedup ids. Nodes accept RECORDS_MAX with or without them.
+DEDUP_RECORDS_MAX = 1_000
 
 
 class BatchState(Enum):

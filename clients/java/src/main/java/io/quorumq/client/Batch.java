@@ -93,6 +93,7 @@ final class Batch {
   }
 
   private int countMax(OutgoingRecord record) {
+    // The limit with dedup ids is this library's own; nodes accept 100,000.
     return Math.min(
         countMax, record.hasDedupId() ? 1_000 : record.isScheduled() ? 50_000 : countMax);
   }
