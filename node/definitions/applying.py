@@ -8,11 +8,15 @@ to remove what the cluster has and the file lacks.
 Rights come first, so that a new queue is never open to a right that the file takes away. Changes
 of settings may be postponed until the bindings exist; see node/definitions/preview/ordering.py.
 Removals follow only if all else has succeeded, and deny entries go after what they protect.
+
+An *import* makes the changes that it can, instead of stopping at the first refusal, and leaves the
+arguments of existing queues as they are.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Iterator
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -21,10 +25,12 @@ from node.api.exchanges import sns_bindings
 from node.api.provisioning.rules import key_of
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import for_each
+from node.base.work.pace import paced
 from node.definitions.parse import sections as s
 from node.definitions.parse.file import Definitions, names_of, parents_of, topic_item
 from node.definitions.plan import kinds
 from node.definitions.plan.acls import replace_acls
+from node.definitions.plan.declarations import DeclarationKind
 from node.definitions.plan.planner import Conflict, Item, Planner
 from node.definitions.plan.pruning import Removals
 from node.definitions.plan.state import ClusterState, is_predeclared
@@ -36,6 +42,7 @@ from node.messaging.routing.hashing import check_weight
 from node.store.metadata.routing.model import PREDECLARED
 from quorumq import Client
 from quorumq.v1 import routing_pb2
+from quorumq.v1.security_pb2 import AclEntry
 
 # A definition is removed before those that it depends on.
 _REMOVAL_ORDER = (
@@ -55,33 +62,45 @@ class FileRun:
     # The changes that the user has confirmed after a dry run. If they are given, nothing else is
     # pruned, such as a queue that is newer than the confirmation.
     confirmed: Collection[Item] | None = None
+    is_import: bool = False
     removals: Removals = field(init=False)
 
     async def run(self) -> None:
         """Raises the QuorumqError that ended the run."""
-        self._state = ClusterState(self.file.namespaces)
-        has_access_section = any(section in self.file.sections for section in s.ACCESS)
-        await self._state.load(self.client, with_access=has_access_section)
+        await self._load()
         self._kinds = self._new_kinds()
-        for section, error in self._state.denied.items():
-            if self.file.of(section):  # The file defines something that the caller may not list.
-                raise error
         self.removals = Removals(self.file, self._state)
         self._pruned = self._items_to_prune()
-        self._check()
+        if self.file.is_complete:
+            self._check()
         for step in self._steps():
             # A real run stops after a failed step. A dry run goes on, to report every problem.
-            if not self.planner.is_dry_run and not self.planner.is_complete:
+            if not (self.planner.is_dry_run or self.is_import or self.planner.is_complete):
                 return
             await step()
         if self.planner.is_dry_run:
             await schedule_changes(self.client.routing, self.planner)
 
+    async def _load(self) -> None:
+        self._state = ClusterState(self.file.namespaces)
+        if not self.file.is_complete:
+            await self._state.load_related(self.client, self.file)
+            return
+        has_access_section = any(section in self.file.sections for section in s.ACCESS)
+        await self._state.load(self.client, with_access=has_access_section)
+        for section, error in self._state.denied.items():
+            if self.file.of(section):  # The file defines something that the caller may not list.
+                raise error
+
     def _new_kinds(self) -> dict[s.Section, Any]:
         client = self.client
         caller = self._state.caller.principal
+        resources = kinds.ResourceKind(client)
+        declarations = DeclarationKind(client, changes_arguments=not self.is_import)
         return {
-            **dict.fromkeys(s.RESOURCES, kinds.ResourceKind(client)),
+            s.TOPICS: resources,
+            s.SUBSCRIPTIONS: resources,
+            s.QUEUES: resources if self.file.is_complete else declarations,
             s.VIRTUAL_HOSTS: VirtualHostKind(client.admin),
             s.EXCHANGES: ExchangeKind(client.routing),
             s.BINDINGS: BindingKind(client.routing),
@@ -129,7 +148,7 @@ class FileRun:
         yield partial(self._converge, s.BINDINGS, routes)
         yield partial(self._converge, s.BINDINGS, bindings.keys() - routes)
         yield partial(self._prune, s.POLICIES)  # The schedule postpones these too.
-        yield partial(self.planner.make_postponed, stops_at_refusal=True)
+        yield partial(self.planner.make_postponed, stops_at_refusal=not self.is_import)
         for section in (s.SCHEDULES, s.MAPPINGS):
             yield partial(self._converge, section)
         for section in _REMOVAL_ORDER:
@@ -145,22 +164,65 @@ class FileRun:
         items = [item for item in values if only is None or item in only]
         if section is s.POLICIES:  # A policy of low priority must not apply in the meantime.
             items.sort(key=lambda item: (-values[item].priority, values[item].name))
-        wanted = [(item, values[item]) for item in items]
-        current = kind.by_key(self._state.sections[section].values())
+        items = await self._without_orphans(section, items)
+        if not items:
+            return
+        existing = paced(self._state.sections[section].values())
+        current = {kind.key(value): value async for value in existing}
+        name_of = self.file.name_of
+        wanted = [(name_of(item, values[item]), values[item]) async for item in paced(items)]
         await self.planner.converge(kind, current, wanted)
+
+    async def _without_orphans(self, section: s.Section, items: list[Item]) -> list[Item]:
+        """Refuses each new binding or right whose parent is missing, or exists with other settings.
+        A complete file has passed `_check` instead."""
+        if self.file.is_complete or section not in (s.BINDINGS, s.ACLS):
+            return items
+        planner = self.planner
+        made = {name for name, _ in planner.changes}
+        conflicting = {name for name, error in planner.refusals if isinstance(error, Conflict)}
+
+        def is_usable(parent: Item) -> bool:
+            name = self.file.name_of(parent)
+            existed = is_predeclared(parent) or parent in self._state.sections[s.section_of(parent)]
+            return (existed or name in made) and name not in conflicting
+
+        others = []
+        async for item in paced(items):
+            value = self.file.of(section)[item]
+            name = self.file.name_of(item, value)
+            missing = [parent for parent in parents_of(section, value) if not is_usable(parent)]
+            if missing and planner.selects(name) and item not in self._state.sections[section]:
+                refusal = self.file.missing_parent(self.file.name_of(missing[0]))
+                planner.refusals.append((name, refusal))
+            else:
+                others.append(item)
+        return others
 
     async def _replace_rights(self) -> None:
         """Adds the file's ACL entries and removes obsolete grants. Deny entries stay for now."""
         current = self._state.sections[s.ACLS]
-        wanted = self.file.of(s.ACLS)
+        stated = self.file.of(s.ACLS)
+        wanted = [stated[item] for item in await self._without_orphans(s.ACLS, list(stated))]
         obsolete = self.removals.replaced | self._pruned
         # `replace_acls` turns `old` into `wanted`, and leaves all other entries alone.
         old = [
             entry
             for item, entry in current.items()
-            if item in wanted or (item in obsolete and not entry.deny)
+            if item in stated or (item in obsolete and not entry.deny)
         ]
-        await replace_acls(self.planner, self.client.security, old, wanted.values(), s.acl_item)
+        replace = partial(replace_acls, self.planner, self.client.security, item_of=self._acl_name)
+        if not self.is_import:
+            await replace(old, wanted)
+            return
+        # A refusal ends a replacement, but an import goes on with the other users.
+        old_by_user = _by_principal(old)
+        wanted_by_user = _by_principal(wanted)
+        async for user in paced(list(wanted_by_user | old_by_user)):
+            await replace(old_by_user[user], wanted_by_user[user])
+
+    def _acl_name(self, entry: AclEntry) -> Item:
+        return self.file.name_of(s.acl_item(entry), entry)
 
     async def _prune_denies(self) -> None:
         entries = self._state.sections[s.ACLS].items()
@@ -217,14 +279,20 @@ class FileRun:
         for parent in parents_of(section, value):
             cannot_be_listed = s.section_of(parent) in self._state.denied
             if not (parent in definitions or is_predeclared(parent) or cannot_be_listed):
-                missing = f"The {parent.kind} {parent.name}"
-                raise Conflict(f"{missing} is neither in the file nor in the cluster.")
+                raise self.file.missing_parent(parent)
         if section is s.QUEUES and s.resource_item(value) not in self._state.sections[s.QUEUES]:
             topic = topic_item(value.topic)
             if topic in self.file.lines or topic in self._state.sections[s.TOPICS]:
                 kinds.refuse_own_storage(value)
         elif section is s.BINDINGS:
             _check_binding(value, definitions)
+
+
+def _by_principal(entries: Iterable[AclEntry]) -> defaultdict[str, list[AclEntry]]:
+    grouped = defaultdict(list)
+    for entry in entries:
+        grouped[entry.principal].append(entry)
+    return grouped
 
 
 def _check_binding(binding: Any, definitions: dict[Item, Any]) -> None:

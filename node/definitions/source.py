@@ -5,33 +5,33 @@
 
 from __future__ import annotations
 
-import json
-from collections.abc import Callable, Collection, Mapping
-from copy import deepcopy
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping
+from dataclasses import KW_ONLY, dataclass, field
 from pathlib import Path
 from typing import BinaryIO
 
-from node.api.virtual_host_rules import LIMITS
 from node.definitions.applying import FileRun
 from node.definitions.descriptions import LATE_LOSS, label
 from node.definitions.errors import DefinitionsRefused
 from node.definitions.parse import limits
-from node.definitions.parse.file import Definitions
-from node.definitions.plan.kinds import RedeclaredQueues
-from node.definitions.plan.planner import Accepted, Conflict, Item, Planner, Selection, everything
+from node.definitions.parse.file import Definitions, read_definitions
+from node.definitions.plan.planner import (
+    Accepted,
+    Conflict,
+    Item,
+    Loss,
+    Planner,
+    Selection,
+    everything,
+)
 from node.definitions.preview.trial import refused_changes
-from node.definitions.rabbitmq.applying import TopologyImporter
-from node.definitions.rabbitmq.definitions import FILE_BYTES_MAX, DefinitionsFile
-from node.definitions.rabbitmq.plan import ImportPlan
+from node.definitions.rabbitmq.definitions import FILE_BYTES_MAX, DefinitionsFile, is_export
+from node.definitions.rabbitmq.export import Export
+from node.definitions.rabbitmq.fitting import fitted
+from node.definitions.rabbitmq.parser import read_export
 from node.definitions.rabbitmq.policies import policies_in
-from node.definitions.rabbitmq.report import ImportReport
 from node.protocols.rabbitmq_json.items import InvalidDefinitions
 from quorumq import Client, QuorumqError
-
-_RABBITMQ_KEYS = {"rabbit_version", "rabbitmq_version", "vhosts", "permissions", "parameters"}
-_RABBITMQ_FIELDS = {"vhost", "destination_type", "definition", "password_hash"}
-_HEAD_BYTES = 200
 
 OnProgress = Callable[[Item], None]  # It is called after each change.
 
@@ -44,6 +44,7 @@ def _ignore(_item: Item) -> None:
 class Outcome:
     """The result of a run. `problems` describe refused definitions, and `notes` are warnings."""
 
+    file: Definitions  # as it was planned
     planner: Planner
     problems: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
@@ -93,26 +94,26 @@ class Outcome:
             raise DefinitionsRefused(text, self.problems)
 
 
+@dataclass(frozen=True, eq=False, repr=False)
 class DefinitionsSource:
-    """A checked file. The constructor raises InvalidDefinitions, and the methods QuorumqError."""
+    """A checked file. Its methods raise QuorumqError."""
 
-    def __init__(
-        self,
-        data: bytes,
-        name: str,
-        *,
-        prunes: bool = False,
-        is_uploaded: bool = False,
-    ) -> None:
-        self._name = name
-        self._prunes = prunes
-        self._report = ImportReport()
-        self._content: Definitions | ImportPlan
+    content: Definitions
+    name: str = "the file"
+    _: KW_ONLY
+    prunes: bool = False
+    is_import: bool = False  # It leaves out what it cannot do; see applying.py.
+
+    @classmethod
+    def parse(
+        cls, data: bytes, name: str, *, prunes: bool = False, is_uploaded: bool = False
+    ) -> DefinitionsSource:
+        """Accepts both formats. Raises InvalidDefinitions."""
         try:
             if is_uploaded:
                 limits.check_uploaded_json(data)
-            if not _is_rabbitmq(data):
-                self._content = Definitions(data, None if is_uploaded else Path(name).parent)
+            if not is_export(data):
+                content = read_definitions(data, None if is_uploaded else Path(name).parent)
             elif prunes:
                 raise InvalidDefinitions(
                     "--prune needs quorumq's format, which can list everything"
@@ -121,35 +122,51 @@ class DefinitionsSource:
                 file = DefinitionsFile(data, None)
                 if is_uploaded:
                     limits.check_uploaded_policies(sum(1 for _ in policies_in(file)))
-                self._content = ImportPlan(file, self._report, with_users=True)
-                if file.has_section("parameters"):  # Then it states all limits.
-                    for change in self._content.virtual_hosts.values():
-                        change.fields.extend(LIMITS.values())
+                content = read_export(file, with_users=True, states_all_limits=True)
         except InvalidDefinitions as error:
             lines = (f"{name}: {line}" for line in str(error).splitlines())
             raise InvalidDefinitions("\n".join(lines)) from None
+        return cls(content, name, prunes=prunes)
 
     @classmethod
     def read(cls, file: BinaryIO, *, prunes: bool = False) -> DefinitionsSource:
-        return cls(file.read(FILE_BYTES_MAX + 1), str(getattr(file, "name", "-")), prunes=prunes)
-
-    @property
-    def content(self) -> Definitions | ImportPlan:
-        return self._content
+        name = str(getattr(file, "name", "-"))
+        return cls.parse(file.read(FILE_BYTES_MAX + 1), name, prunes=prunes)
 
     async def compare(
-        self, client: Client, selects: Selection = everything, *, on_progress: OnProgress = _ignore
+        self,
+        client: Client,
+        selects: Selection = everything,
+        *,
+        omits_losses: bool = False,
+        on_progress: OnProgress = _ignore,
     ) -> Outcome:
-        planner = Planner(
-            is_dry_run=True,
-            may_lose=lambda _item: True,
-            on_progress=on_progress,
-            selects=selects,
-        )
-        outcome = await self._run(client, planner, None)
-        for item, text in (await refused_changes(client, planner)).items():
-            outcome.refuse(item, f"{self._location(item)}: {text}")
-        return outcome
+        """An import repeats the trial without the changes that the cluster would refuse and, with
+        `omits_losses`, without those that delete data. Leaving out one policy can expose its queues
+        to another, so the rest needs a new preview."""
+        file = self.content
+        if isinstance(file, Export):
+            file = await fitted(file, client)
+        left_out: dict[Item, Loss | Exception] = {}
+        while True:
+            planner = Planner(
+                is_dry_run=True,
+                may_lose=lambda item: item not in left_out,
+                on_progress=on_progress,
+                selects=selects,
+                left_out=left_out,
+            )
+            run = FileRun(client, file, planner, self.prunes, is_import=self.is_import)
+            await run.run()
+            refused = await refused_changes(client, planner.changes)
+            losses = {item: loss for item, loss in planner.losses if item not in left_out}
+            if self.is_import and refused:
+                left_out.update(refused)
+            elif omits_losses and losses:
+                left_out.update(losses)
+            else:
+                planner.refusals += refused.items()
+                return self._outcome_of(run)
 
     async def apply(
         self,
@@ -160,7 +177,7 @@ class DefinitionsSource:
         on_progress: OnProgress = _ignore,
     ) -> Outcome:
         """Accepts the losses and removals of the trial. Other changes are estimated again."""
-        losing = {item for item, _ in trial.planner.losses}
+        losing = {item for item, _ in trial.planner.losses if trial.planner.may_lose(item)}
         planner = Planner(
             is_dry_run=False,
             may_lose=lambda item: accepted is Accepted.ANYTHING or item in losing,
@@ -168,9 +185,13 @@ class DefinitionsSource:
             shown=dict(trial.planner.shown),
             on_progress=on_progress,
             selects=trial.planner.selects,
+            left_out=trial.planner.left_out,
         )
         planner.follow(trial.planner.schedule)
-        return await self._run(client, planner, {item for item, _ in trial.planner.changes})
+        confirmed = {item for item, _ in trial.planner.changes}
+        run = FileRun(client, trial.file, planner, self.prunes, confirmed, self.is_import)
+        await run.run()
+        return self._outcome_of(run)
 
     async def apply_without_loss(self, client: Client) -> None:
         """Serves a caller that cannot ask for a confirmation. Also raises DefinitionsRefused."""
@@ -179,15 +200,16 @@ class DefinitionsSource:
         trial.raise_problems("nothing was changed")
         (await self.apply(client, trial)).raise_problems("a part was applied")
 
-    async def _run(
-        self, client: Client, planner: Planner, confirmed: Collection[Item] | None
-    ) -> Outcome:
-        file = self._content
-        if isinstance(file, ImportPlan):
-            return await self._import(client, file, planner)
-        run = FileRun(client, file, planner, self._prunes, confirmed)
-        await run.run()
-        outcome = Outcome(planner, notes=[f"{self._name}: {text}" for text in file.warnings])
+    def _outcome_of(self, run: FileRun) -> Outcome:
+        file = run.file
+        planner = run.planner
+        outcome = Outcome(file, planner, notes=[f"{self.name}: {text}" for text in file.warnings])
+        for finding in file.findings:
+            text = f"{label(finding.item)}: {finding.problem} {finding.advice}".strip()
+            if finding.level == "missing":
+                outcome.refuse(finding.item, text)
+            else:
+                outcome.notes.append(text)
         refusals = planner.refusals + [
             (item, Conflict(f"By now the change {loss.text}."))
             for item, loss in planner.losses
@@ -197,10 +219,10 @@ class DefinitionsSource:
             advice = error.advice if isinstance(error, Conflict) else ""
             outcome.refuse(item, f"{self._location(item)}: {error} {advice}".strip())
         for item, reason in sorted(run.removals.kept.items()):
-            if self._prunes or item.kind == "acl":
+            if self.prunes or item.kind == "acl":
                 outcome.notes.append(f"{label(item)}: it is kept, because {reason}")
         count = sum(map(planner.selects, run.removals.surplus))
-        if count and not self._prunes:
+        if count and not self.prunes:
             text = (
                 f"the file lacks {count:,} of the cluster's definitions; `diff --prune` lists them"
             )
@@ -208,27 +230,9 @@ class DefinitionsSource:
         return outcome
 
     def _location(self, item: Item) -> str:
-        file = self._content
-        if isinstance(file, Definitions) and item in file.lines:
-            return f"{self._name}: line {file.lines[item]}: {label(item)}"
+        if item in self.content.lines:
+            return f"{self.name}: line {self.content.lines[item]}: {label(item)}"
         return label(item)
-
-    async def _import(self, client: Client, plan: ImportPlan, planner: Planner) -> Outcome:
-        report = deepcopy(self._report)
-        redeclare = RedeclaredQueues(client).change
-        importer = TopologyImporter(
-            client, plan, report, is_dry_run=planner.is_dry_run, redeclare=redeclare
-        )
-        await importer.run(planner)
-        outcome = Outcome(planner)
-        for finding in report.findings:
-            item = Item(finding.kind, finding.vhost, finding.name)
-            text = f"{label(item)}: {finding.problem} {finding.advice}".strip()
-            if finding.level == "missing":
-                outcome.refuse(item, text)
-            else:
-                outcome.notes.append(text)
-        return outcome
 
 
 def _depends_on_nodes(error: Exception) -> bool:
@@ -236,15 +240,3 @@ def _depends_on_nodes(error: Exception) -> bool:
         return False
     lacks_store = error.reason == "BAD_CONFIG" and "setting remote_store" in error.message
     return lacks_store or error.reason == "NOT_ENOUGH_NODES"
-
-
-def _is_rabbitmq(data: bytes) -> bool:
-    try:
-        document = json.loads(data)
-    except (ValueError, RecursionError):  # It is YAML, or an export with a syntax error.
-        return b'"rabbit_version":' in data[:_HEAD_BYTES]
-    if not isinstance(document, dict):
-        return False
-    items = (item for one in document.values() if isinstance(one, list) for item in one)
-    has_fields = any(isinstance(one, dict) and one.keys() & _RABBITMQ_FIELDS for one in items)
-    return has_fields or not _RABBITMQ_KEYS.isdisjoint(document)

@@ -38,8 +38,7 @@ FALLBACKS = {
     "node/messaging/policies/impact.py:stranded_messages": 30,
     "node/definitions/preview/ordering.py:has_met_old_node": 30,
     "node/definitions/preview/ordering.py:schedule_changes": 30,
-    "node/definitions/rabbitmq/storing_policies.py:_CANNOT_STORE": 30,
-    "node/definitions/rabbitmq/storing_policies.py:_store_or_fold": 30,
+    "node/definitions/rabbitmq/fitting.py:_obstacle_to": 30,
 }
 
 # These places see the same errors for other reasons, such as a feature that a topic lacks or

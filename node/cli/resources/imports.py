@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from collections import defaultdict
-from functools import partial
 from typing import BinaryIO
 
 import click
@@ -12,16 +11,17 @@ import click
 from node.cli.framework import failures, option
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.output import Output, shown, table
-from node.cli.framework.session import confirm, current_output, run, yes_option
-from node.definitions.plan.planner import Item
-from node.definitions.rabbitmq.applying import TopologyImporter
+from node.cli.framework.session import change, confirm, current_output, run, yes_option
+from node.definitions.parse.findings import Finding
+from node.definitions.plan.planner import Accepted
 from node.definitions.rabbitmq.definitions import FILE_BYTES_MAX, DefinitionsFile
-from node.definitions.rabbitmq.plan import ImportPlan
-from node.definitions.rabbitmq.report import ImportFinding, ImportItem, ImportReport
+from node.definitions.rabbitmq.parser import read_export
+from node.definitions.rabbitmq.report import ImportReport
+from node.definitions.source import DefinitionsSource, Outcome
 from node.protocols.rabbitmq_json.items import InvalidDefinitions
-from quorumq.v1.policies_pb2 import PolicyImpact
 
 _NAMES_SHOWN = 10
+_REPEAT = "a part may have been imported, and repeating the command completes it"
 
 
 @click.group("import", cls=CommandGroup)
@@ -52,73 +52,50 @@ def rabbitmq(file: BinaryIO, dry_run: bool, vhost: str | None, with_users: bool,
     """
     if vhost == "":
         raise click.BadParameter("the name is empty", param_hint="--vhost")
-    report = ImportReport()
     try:
         definitions = DefinitionsFile(file.read(FILE_BYTES_MAX + 1), vhost)
-        plan = ImportPlan(definitions, report, with_users=with_users)
+        source = DefinitionsSource(read_export(definitions, with_users=with_users), is_import=True)
     except InvalidDefinitions as error:
         raise failures.bad_input(str(error)) from error
-    previews: dict[Item, PolicyImpact] = {}
-    importer = partial(
-        TopologyImporter,
-        plan=plan,
-        report=report,
-        is_dry_run=dry_run,
-        allow_data_loss=yes,
-        confirmed=set() if dry_run else _confirmed_losses(plan, previews, yes=yes),
-        shown=previews,
-    )
-    try:
-        run(lambda client: importer(client).run(), changes=not dry_run)
-    except failures.CommandFailed as failure:
-        if report.has_changes and not dry_run:
-            failure.message += "; a part was imported, and repeating the command completes it"
-            if failure.exit_code == failures.UNAVAILABLE:
-                failure.exit_code = failures.OUTCOME_UNKNOWN
-        raise
+    can_confirm = yes or (sys.stdin.isatty() and not dry_run)
+    outcome = run(lambda client: source.compare(client, omits_losses=not can_confirm))
+    if not dry_run:
+        if can_confirm:
+            _confirm_losses(source, outcome, yes=yes)
+        outcome = _make_changes(source, outcome, yes=yes)
+    report = ImportReport(outcome)
     print_report(report, current_output(), is_dry_run=dry_run)
-    if report.missing:
+    if count := len(report.missing):
         sys.stdout.flush()
-        past = "was not" if report.missing == 1 else "were not"
+        past = "was not" if count == 1 else "were not"
         verb = "cannot be" if dry_run else past
-        things = "1 item" if report.missing == 1 else f"{report.missing:,} items"
+        things = "1 item" if count == 1 else f"{count:,} items"
         raise failures.CommandFailed("INCOMPLETE", f"{things} {verb} carried over")
 
 
-def _confirmed_losses(
-    plan: ImportPlan, previews: dict[Item, PolicyImpact], *, yes: bool
-) -> set[ImportItem]:
-    """Says what the import would delete, asks, and returns those items. It adds their previews
-    to `previews`. Raises click.Abort."""
-    can_confirm = yes or sys.stdin.isatty()
-    if not can_confirm:
-        return set()
-    losses = _losses_of(plan, previews)
-    for item, loss in losses:
-        failures.warn(f"{item.kind} {shown(item.name)} in {shown(item.vhost)} {loss}")
-    if losses and not yes:
-        confirm(yes, "deleting data", "Import the definitions and delete this data?")
-        # The broker would refuse a greater loss too, but only after the changes before it.
-        if not set(_losses_of(plan, {})) <= set(losses):
-            text = "nothing was changed, because the import would no longer delete what was shown"
-            raise failures.CommandFailed("OPERATION_CONFLICT", text)
-    return {item for item, _ in losses}
+def _confirm_losses(source: DefinitionsSource, trial: Outcome, *, yes: bool) -> None:
+    """Says what the import would delete, and asks. Raises click.Abort or CommandFailed."""
+    for item, loss in trial.planner.losses:
+        failures.warn(f"{item.kind} {shown(item.name)} in {shown(item.namespace)} {loss.text}")
+    if yes or not trial.planner.losses:
+        return
+    confirm(yes, "deleting data", "Import the definitions and delete this data?")
+    # The broker would refuse a greater loss too, but only after the changes before it.
+    if run(source.compare).exceeds(trial.lost_messages):
+        text = "nothing was changed, because the import would delete more now than was shown"
+        raise failures.CommandFailed("OPERATION_CONFLICT", text)
 
 
-def _losses_of(
-    plan: ImportPlan, previews: dict[Item, PolicyImpact]
-) -> list[tuple[ImportItem, str]]:
-    trial = ImportReport()
-    importer = partial(
-        TopologyImporter,
-        plan=plan,
-        report=trial,
-        is_dry_run=True,
-        allow_data_loss=True,
-        shown=previews,
-    )
-    run(lambda client: importer(client).run())
-    return trial.losses
+def _make_changes(source: DefinitionsSource, trial: Outcome, *, yes: bool) -> Outcome:
+    accepted = Accepted.ANYTHING if yes else Accepted.AS_SHOWN
+    try:
+        return change(lambda client: source.apply(client, trial, accepted=accepted))
+    except failures.CommandFailed as failure:
+        if trial.planner.changes:
+            failure.message += f"; {_REPEAT}"
+            if failure.exit_code == failures.UNAVAILABLE:
+                failure.exit_code = failures.OUTCOME_UNKNOWN
+        raise
 
 
 def print_report(report: ImportReport, output: Output, *, is_dry_run: bool) -> None:
@@ -138,16 +115,17 @@ def print_report(report: ImportReport, output: Output, *, is_dry_run: bool) -> N
 
 
 def _print_findings(report: ImportReport, level: str, heading: str) -> None:
-    groups: dict[tuple[str, str], list[ImportFinding]] = defaultdict(list)
+    groups: dict[tuple[str, str], list[Finding]] = defaultdict(list)
     for finding in report.findings:
         if finding.level == level:
             groups[finding.problem, finding.advice].append(finding)
     if groups:
         print(heading)
     for (problem, advice), found in groups.items():
-        for one in found[:_NAMES_SHOWN]:
-            suffix = f" in {shown(one.vhost)}" if one.vhost else ""
-            print(f"  {one.kind} {shown(one.name)}{suffix}")
+        for finding in found[:_NAMES_SHOWN]:
+            kind, vhost, name = finding.item
+            suffix = f" in {shown(vhost)}" if vhost else ""
+            print(f"  {kind} {shown(name)}{suffix}")
         if len(found) > _NAMES_SHOWN:
             print(f"  and {len(found) - _NAMES_SHOWN:,} more, which -o json lists")
         print(f"      {shown(f'{problem} {advice}'.strip())}")

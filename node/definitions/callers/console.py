@@ -93,7 +93,11 @@ class ConsoleDefinitions:
 
     async def _import(self, client: Client, upload: _Upload) -> JsonObject:
         parse = partial(
-            DefinitionsSource, upload.data, upload.name, prunes=upload.prunes, is_uploaded=True
+            DefinitionsSource.parse,
+            upload.data,
+            upload.name,
+            prunes=upload.prunes,
+            is_uploaded=True,
         )
         try:
             source = await self._in_thread(parse)

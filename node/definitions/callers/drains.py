@@ -5,19 +5,22 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Collection
+from typing import cast
 
 from node.api.broker import BrokerApi
 from node.api.context import RequestContext
 from node.api.mirrors.sources import SourceError
-from node.definitions.rabbitmq.applying import TopologyImporter
+from node.definitions.parse import sections as s
 from node.definitions.rabbitmq.definitions import DefinitionsFile
-from node.definitions.rabbitmq.plan import ImportPlan
+from node.definitions.rabbitmq.export import Export
+from node.definitions.rabbitmq.parser import read_export
 from node.definitions.rabbitmq.report import ImportReport
+from node.definitions.source import DefinitionsSource
 from node.protocols.amqp.vhosts import vhost_of
 from node.protocols.http.rabbitmq.local_client import LocalClient
 from node.protocols.rabbitmq_json.items import InvalidDefinitions
 from node.protocols.sources.drains.rabbitmq_management import ImportedTopology
-from quorumq.errors import QuorumqError
+from quorumq import Client, QuorumqError
 
 _SECTIONS = ("queues", "exchanges", "bindings", "policies", "parameters")
 
@@ -31,23 +34,27 @@ async def import_topology(
     is_dry_run: bool,
 ) -> ImportedTopology:
     """Implements ImportTopology. Raises SourceError."""
-    report = ImportReport()
+    client = cast("Client", LocalClient(api, context))
     try:
-        plan = await asyncio.to_thread(_plan, export, queues, context.namespace, report)
-        await TopologyImporter(LocalClient(api, context), plan, report, is_dry_run=is_dry_run).run()
+        file = await asyncio.to_thread(_parsed, export, queues, context.namespace)
+        source = DefinitionsSource(file, is_import=True)
+        trial = await source.compare(client, omits_losses=True)
+        outcome = trial if is_dry_run else await source.apply(client, trial)
     except (InvalidDefinitions, QuorumqError) as error:
         raise SourceError(f"the topology cannot be imported: {error}") from None
-    items = [one.item for one in plan.exchanges] + [one.item for one in plan.policies]
-    items += [one.item for one in plan.bindings]
-    missing = (finding for finding in report.findings if finding.level == "missing")
+    items = [
+        file.name_of(item, value)
+        for section in (s.EXCHANGES, s.POLICIES, s.BINDINGS)
+        for item, value in file.of(section).items()
+    ]
     return ImportedTopology(
         [(item.kind, item.name) for item in items],
-        [(finding.kind, finding.name, finding.problem) for finding in missing],
+        [(one.item.kind, one.item.name, one.problem) for one in ImportReport(outcome).missing],
     )
 
 
-def _plan(data: bytes, queues: Collection[str], namespace: str, report: ImportReport) -> ImportPlan:
-    """Plans the import. Items lose their virtual host, so they go to the mirror's namespace."""
+def _parsed(data: bytes, queues: Collection[str], namespace: str) -> Export:
+    """Items lose their virtual host, so they go to the mirror's namespace."""
     try:
         given = json.loads(data)
         document = {
@@ -63,8 +70,6 @@ def _plan(data: bytes, queues: Collection[str], namespace: str, report: ImportRe
     except (ValueError, AttributeError, KeyError, TypeError) as error:
         raise InvalidDefinitions(f"the definitions are malformed: {error!r}") from None
     file = DefinitionsFile(json.dumps(document).encode(), vhost_of(namespace))
-    plan = ImportPlan(file, report, with_users=False)
-    for vhost in plan.virtual_hosts:
-        report.omits_settings(vhost, "its limits would also apply to this cluster's own clients")
-    plan.virtual_hosts.clear()
-    return plan
+    export = read_export(file, with_users=False)
+    export.sections.pop(s.VIRTUAL_HOSTS, None)  # Its limits would apply to this cluster's clients.
+    return export

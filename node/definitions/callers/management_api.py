@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
+from typing import cast
 
 from node.base.rpc.errors import RequestRefused
-from node.definitions.rabbitmq.applying import TopologyImporter
+from node.definitions.plan.planner import Accepted
 from node.definitions.rabbitmq.definitions import DefinitionsFile
-from node.definitions.rabbitmq.plan import ImportPlan
+from node.definitions.rabbitmq.export import Export
+from node.definitions.rabbitmq.parser import read_export
 from node.definitions.rabbitmq.report import ImportReport
+from node.definitions.source import DefinitionsSource
 from node.protocols.http.exchange import JsonReply
 from node.protocols.http.rabbitmq.call import (
     ManagementCall,
@@ -19,49 +22,45 @@ from node.protocols.http.rabbitmq.call import (
 from node.protocols.http.rabbitmq.definitions import ACCESS_SECTIONS
 from node.protocols.http.rabbitmq.local_client import LocalClient
 from node.protocols.rabbitmq_json.items import InvalidDefinitions
-from quorumq.errors import QuorumqError
-from quorumq.v1.security_pb2 import ListUsersRequest
+from quorumq import Client, QuorumqError
+
+_REPEAT = "a part may have been imported, and repeating the request completes it"
 
 
 async def load(call: ManagementCall) -> JsonReply:
     """Imports what it can. The response fails if anything else remains, and lists it."""
-    report = ImportReport()
+    client = cast("Client", LocalClient(call.api, call.context))
     try:
-        file = await _parsed(call)
-        plan = await _planned(call, file, report)
-        client = LocalClient(call.api, call.context)
-        await TopologyImporter(client, plan, report, is_dry_run=False, allow_data_loss=True).run()
+        source = DefinitionsSource(await _parsed(call), is_import=True)
+        trial = await source.compare(client)
     except InvalidDefinitions as error:
         raise RequestRefused("BAD_REQUEST", str(error)) from None
     except QuorumqError as error:
+        raise refusal_of(error) from None
+    try:
+        report = ImportReport(await source.apply(client, trial, accepted=Accepted.ANYTHING))
+    except QuorumqError as error:
         refused = refusal_of(error)
-        if report.has_changes:
-            refused.error.message += "; a part was imported, and repeating the request completes it"
+        refused.error.message += f"; {_REPEAT}"
         raise refused from None
     if not report.missing:
         return no_content()
-    first = next(finding for finding in report.findings if finding.level == "missing")
+    first = report.missing[0]
     reason = (
-        f"{report.missing} of the definitions could not be carried over, and the others were"
-        f" imported. The first is the {first.kind} '{first.name}': {first.problem} {first.advice}"
+        f"{len(report.missing)} of the definitions could not be carried over, and the others were"
+        f" imported. The first is the {first.item.kind} '{first.item.name}': {first.problem}"
+        f" {first.advice}"
     )
     return document({"error": "bad_request", "reason": reason, **report.as_json()}, status=400)
 
 
-async def _parsed(call: ManagementCall) -> DefinitionsFile:
-    def parse() -> DefinitionsFile:
-        return DefinitionsFile(json.dumps(call.exchange.body).encode(), call.path.get("vhost"))
+async def _parsed(call: ManagementCall) -> Export:
+    body = call.exchange.body
+    vhost = call.path.get("vhost")
+
+    def parse() -> Export:
+        file = DefinitionsFile(json.dumps(body).encode(), vhost)
+        with_users = vhost is None and any(body.get(section) for section in ACCESS_SECTIONS)
+        return read_export(file, with_users=with_users)
 
     return await call.exchange.convert(call.exchange.body_bytes, parse)
-
-
-async def _planned(call: ManagementCall, file: DefinitionsFile, report: ImportReport) -> ImportPlan:
-    body = call.exchange.body
-    size = call.exchange.body_bytes
-    vhost = call.path.get("vhost")
-    with_users = vhost is None and any(body.get(section) for section in ACCESS_SECTIONS)
-    if with_users:  # A caller who may not manage users is refused before anything changes.
-        await call.api.security.list_users(ListUsersRequest(), call.context)
-    return await call.exchange.convert(
-        size, lambda: ImportPlan(file, report, with_users=with_users)
-    )

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,8 @@ from node.api.exchanges import sns_bindings
 from node.definitions.parse import limits
 from node.definitions.parse import sections as s
 from node.definitions.parse.document import Fields, Value, parse
-from node.definitions.plan.planner import Item
+from node.definitions.parse.findings import Findings
+from node.definitions.plan.planner import Conflict, Item
 from node.definitions.plan.topology import ends_of
 from node.messaging.queues.replicated.directory import SUBSCRIPTION
 from node.protocols.rabbitmq_json.items import InvalidDefinitions
@@ -29,34 +31,21 @@ ALL_NAMESPACES = "*"
 _ERRORS_SHOWN = 20
 
 
+@dataclass(eq=False, repr=False)
 class Definitions:
-    """The items of a file. The constructor raises InvalidDefinitions, with one error per line.
+    """What a file defines, in any format."""
 
-    Files with passwords are relative to `directory`. Without one, the definitions come from
-    another machine, and must not make this one read its files or variables. They also have lower
-    limits (limits.py).
-    """
-
-    def __init__(self, data: bytes, directory: Path | None) -> None:
-        self.sections: dict[s.Section, dict[Item, Any]] = {}  # only those that the file has
-        self.lines: dict[Item, int] = {}  # The line number of each definition.
-        self._directory = directory
-        self._errors: list[str] = []  # the first ones
-        self._error_count = 0
-        root = Fields(parse(data, limits.UPLOAD if directory is None else limits.LOCAL_FILE))
-        self.warnings = root.value.warnings
-        listed = root.take("namespaces")
-        self.namespaces = {_namespace(one) for one in listed.one_or_more()} if listed else set()
-        # Without a list, the file covers the namespaces that its definitions use.
-        self._lists_namespaces = listed is not None
-        for section in s.SECTIONS:
-            if (value := root.take(section.name)) is not None:
-                self._read_section(section, value)
-        for name in root.value.entries():
-            if name.startswith("x-"):  # As in Compose files, these can hold YAML anchors.
-                root.take(name)
-        root.finish()
-        self._raise_errors()
+    # Only the sections that the file has.
+    sections: dict[s.Section, dict[Item, Any]] = field(default_factory=dict)
+    namespaces: set[str] = field(default_factory=set)
+    lines: dict[Item, int] = field(default_factory=dict)  # The line number of each definition.
+    warnings: list[str] = field(default_factory=list)  # about the text of the file
+    findings: Findings = field(default_factory=Findings)
+    # Whether the format can state every definition and setting. If not, nothing can be pruned, and
+    # a queue has only the settings of its declaration.
+    is_complete: bool = True
+    # The users and namespaces for which the file states all grants, even if there are none.
+    permissions: list[tuple[str, str]] = field(default_factory=list)
 
     @property
     def is_whole_cluster(self) -> bool:
@@ -71,6 +60,49 @@ class Definitions:
     def of(self, section: s.Section) -> dict[Item, Any]:
         return self.sections.get(section, {})
 
+    def name_of(self, item: Item, value: Any = None) -> Item:
+        """Returns what the file's format calls a definition, which is how a run reports it.
+        Bindings and ACL entries need their `value`."""
+        return item
+
+    def missing_parent(self, name: Item) -> Conflict:
+        """Returns the refusal of a definition that cannot exist without this one."""
+        return Conflict(f"The {name.kind} {name.name} is neither in the file nor in the cluster.")
+
+
+def read_definitions(data: bytes, directory: Path | None) -> Definitions:
+    """Parses quorumq's own format. Raises InvalidDefinitions, with one error per line.
+
+    Files with passwords are relative to `directory`. Without one, the definitions come from
+    another machine, and must not make this one read its files or variables. They also have lower
+    limits (limits.py).
+    """
+    return _Parser(data, directory).file
+
+
+class _Parser:
+    def __init__(self, data: bytes, directory: Path | None) -> None:
+        self.file = Definitions()
+        self._directory = directory
+        self._errors: list[str] = []  # the first ones
+        self._error_count = 0
+        root = Fields(parse(data, limits.UPLOAD if directory is None else limits.LOCAL_FILE))
+        self.file.warnings = root.value.warnings
+        listed = root.take("namespaces")
+        self.file.namespaces = (
+            {_namespace(one) for one in listed.one_or_more()} if listed else set()
+        )
+        # Without a list, the file covers the namespaces that its definitions use.
+        self._lists_namespaces = listed is not None
+        for section in s.SECTIONS:
+            if (value := root.take(section.name)) is not None:
+                self._read_section(section, value)
+        for name in root.value.entries():
+            if name.startswith("x-"):  # As in Compose files, these can hold YAML anchors.
+                root.take(name)
+        root.finish()
+        self._raise_errors()
+
     def _add_error(self, error: InvalidDefinitions) -> None:
         self._error_count += 1
         if self._error_count <= _ERRORS_SHOWN:
@@ -83,7 +115,7 @@ class Definitions:
             raise InvalidDefinitions("\n".join(self._errors))
 
     def _read_section(self, section: s.Section, value: Value) -> None:
-        self.sections[section] = {}
+        self.file.sections[section] = {}
         entries = value.items()
         if section is s.POLICIES and self._directory is None:
             limits.check_uploaded_policies(len(entries))
@@ -94,7 +126,7 @@ class Definitions:
                 self._add_error(error)
         if section.rows.limit:
             count_max, noun = section.rows.limit
-            if len(self.sections[section]) > count_max:
+            if len(self.file.sections[section]) > count_max:
                 self._add_error(value.error(f"a cluster can have {count_max:,} {noun}"))
 
     def _read_item(self, section: s.Section, value: Value) -> None:
@@ -108,14 +140,14 @@ class Definitions:
         definitions = parsed if isinstance(parsed, list) else [parsed]
         for definition in definitions:
             item = section.item(definition)
-            if item in self.lines and section is not s.ACLS:
-                raise value.error(f"is already defined in line {self.lines[item]}")
-            if item.namespace and not self.covers(item.namespace):
+            if item in self.file.lines and section is not s.ACLS:
+                raise value.error(f"is already defined in line {self.file.lines[item]}")
+            if item.namespace and not self.file.covers(item.namespace):
                 if self._lists_namespaces:
                     raise value.error(f"`namespaces` does not list {item.namespace}")
-                self.namespaces.add(item.namespace)
-            self.lines[item] = value.line
-            self.sections[section][item] = definition
+                self.file.namespaces.add(item.namespace)
+            self.file.lines[item] = value.line
+            self.file.sections[section][item] = definition
 
     def _password(self, source: Value) -> str:
         if self._directory is None:
@@ -181,10 +213,10 @@ def targets_of(section: s.Section, item: Item, value: Any) -> Iterator[Item]:
     elif section in (s.EXCHANGES, s.POLICIES):
         all_settings = [value.config if section is s.EXCHANGES else value.settings]
     for settings in all_settings:
-        for field, name in settings.ListFields():
-            if field.name.endswith("_exchange"):
+        for setting, name in settings.ListFields():
+            if setting.name.endswith("_exchange"):
                 yield Item("exchange", item.namespace, name)
-            elif field.name == "dead_letter_routing_key" and not settings.dead_letter_exchange:
+            elif setting.name == "dead_letter_routing_key" and not settings.dead_letter_exchange:
                 # The default exchange routes to the queue that the key names.
                 yield Item("queue", item.namespace, name)
 

@@ -31,7 +31,7 @@ from node.store.metadata.topics.names import escape
 from node.store.metadata.topics.queue_settings import check_config
 from node.v1.provisioning_pb2 import Resource
 from quorumq.v1 import admin_pb2 as pb
-from quorumq.v1.queues_pb2 import DeclareQueueRequest, QueueConfig, QueueInfo
+from quorumq.v1.queues_pb2 import DeclareQueueRequest, QueueConfig
 
 _TYPES = (*amqp.QUEUE_TYPES, "jms", "sqs")
 # Fields of QueueConfig that a file cannot set, and those whose default depends on the queue type.
@@ -307,7 +307,15 @@ def _sqs_spec(namespace: str, name: str, stored: bytes) -> QueueSpec:
     return sqs_queue.spec_of(attributes, labels, dead_letter_topic)
 
 
-def redeclared(current: Resource, declared: QueueInfo) -> Resource | None:
+def declared_queue(
+    namespace: str, name: str, config: QueueConfig, policy: QueueConfig | None = None
+) -> Resource:
+    """Returns a queue with only the settings of a declaration. Raises RequestRefused."""
+    delivery = pb.SubscriptionConfig(declared=config, policy=policy)
+    return Resource(queue=name, topic=f"{namespace}/{escape(name)}", delivery=delivery)
+
+
+def redeclared(current: Resource, declared: DeclareQueueRequest) -> Resource | None:
     """Returns an AMQP queue with other arguments. It keeps the settings that these do not imply."""
     kind = rules.type_of(current)
     if kind != amqp.queue_type(declared.config):

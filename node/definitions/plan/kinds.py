@@ -17,10 +17,10 @@ from node.api.provisioning import rules
 from node.base.impact_text import described_loss
 from node.base.rpc.provisioning_methods import PUT_RESOURCE
 from node.definitions.parse import sections as s
-from node.definitions.parse.resource_forms import redeclared, with_stored_spelling, write_queue
+from node.definitions.parse.resource_forms import with_stored_spelling, write_queue
 from node.definitions.parse.resource_settings import merged_resource
 from node.definitions.plan.contents import contents, deletion_impact, deletion_of
-from node.definitions.plan.planner import REFUSALS, Change, Conflict, Item, Kind, Loss, loss_of, put
+from node.definitions.plan.planner import REFUSALS, Change, Conflict, Kind, Loss, loss_of, put
 from node.definitions.plan.settings import IsSelected
 from node.definitions.plan.state import ClusterState
 from node.definitions.plan.topology import PolicyKind, policy_after_deploy
@@ -37,7 +37,6 @@ from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import mqtt_pb2
 from quorumq.v1.mqtt_pb2 import MqttMapping
 from quorumq.v1.policies_pb2 import Policy
-from quorumq.v1.queues_pb2 import QueueInfo
 from quorumq.v1.schedules_pb2 import CancelScheduleRequest
 from quorumq.v1.schedules_pb2 import CreateScheduleRequest as Schedule
 from quorumq.v1.security_pb2 import Quota, SetQuotaRequest
@@ -105,28 +104,6 @@ class ResourceKind(Kind[Resource]):
         name = planned_call(request).WhichOneof("request") or ""  # A preview has the same field.
         count = partial(deletion_impact, self.client, value, **{name: request})
         return Change("removed", delete, count=count, requests=[request], drops_storage=True)
-
-
-@dataclass(eq=False)
-class RedeclaredQueues:
-    """Changes the queues whose arguments differ in a file of RabbitMQ's format."""
-
-    client: Client
-    _state: ClusterState | None = None  # It is loaded on first use.
-
-    async def change(self, declared: QueueInfo) -> Change | None:
-        """Returns None if the queue is not one that arguments describe."""
-        if self._state is None:
-            self._state = ClusterState(())
-            await self._state.load_resources(self.client)
-        item = Item("queue", declared.namespace, declared.name)
-        current = self._state.sections[s.QUEUES].get(item)
-        if current is None:
-            return None
-        wanted = redeclared(current, declared)
-        if wanted is None:
-            return None
-        return await ResourceKind(self.client).change(current, wanted)
 
 
 def refuse_own_storage(queue: Resource) -> None:

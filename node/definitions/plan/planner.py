@@ -116,8 +116,6 @@ class Schedule:
     postponed: list[list[Item]] = field(default_factory=list)
     prepared: set[Item] = field(default_factory=set)  # Their preparations do not wait.
     losing: set[Item] = field(default_factory=set)  # They have a part in an announced loss.
-    # The order is valid only without these changes, whose losses were not accepted.
-    left_out: dict[Item, Loss] = field(default_factory=dict)
 
 
 class Kind(ABC, Generic[T]):
@@ -158,6 +156,8 @@ class Planner:
     shown: dict[Item, PolicyImpact] = field(default_factory=dict)
     on_progress: Callable[[Item], None] = lambda _item: None
     selects: Selection = everything
+    # The changes that the run omits, each with the loss or refusal that a dry run has found.
+    left_out: Mapping[Item, Loss | Exception] = field(default_factory=dict)
     changes: list[tuple[Item, Change]] = field(default_factory=list)
     unchanged: Counter[str] = field(default_factory=Counter)  # by kind
     refusals: list[tuple[Item, Exception]] = field(default_factory=list)
@@ -166,8 +166,7 @@ class Planner:
     _postponed: dict[Item, list[Change]] = field(default_factory=dict)
 
     def follow(self, schedule: Schedule) -> None:
-        """Makes the run omit the changes that are left out, and hold back the postponed ones until
-        `make_postponed`."""
+        """Makes the run hold back the postponed changes until `make_postponed`."""
         self.schedule = schedule
         self._postponed = {item: [] for step in schedule.postponed for item in step}
 
@@ -285,10 +284,13 @@ class Planner:
         await change.run()
 
     def _leaves_out(self, item: Item) -> bool:
-        """Returns whether the schedule omits the item, and then records the loss that it avoids."""
-        if (loss := self.schedule.left_out.get(item)) is not None:
-            self.losses.append((item, loss))
-        return loss is not None
+        """Returns whether the run omits the item, and then records why."""
+        reason = self.left_out.get(item)
+        if isinstance(reason, Loss):
+            self.losses.append((item, reason))
+        elif reason is not None:
+            self.refusals.append((item, reason))
+        return reason is not None
 
     async def _attempt_all(self, kind: Kind[T], batch: Sequence[tuple[Item, T, Change]]) -> None:
         if len(batch) == 1:

@@ -39,17 +39,29 @@ class Removals:
         self._state = state
         self.kept: dict[Item, str] = {}
         self.targets: set[Item] = set()
+        self.surplus: set[Item] = set()
+        self.replaced: set[Item] = set()
+        if not file.is_complete:
+            self._replace_permissions()
+            return
         self.surplus = {
             item
             for section in file.sections
             for item, value in state.sections[section].items()
             if not file.defines(item) and self._may_prune(section, item, value)
         }
-        self.replaced: set[Item] = set()
         if s.ACLS in file.sections:
             self._classify_grants()
         self._keep(Item("user", "", state.caller.principal), "it is the caller")
         self._keep_what_is_needed()
+
+    def _replace_permissions(self) -> None:
+        """Deny entries, and grants on the cluster or on all namespaces, always stay."""
+        permissions = set(self._file.permissions)
+        for item, entry in self._state.sections[s.ACLS].items():
+            namespace, _, _ = entry.topic.partition("/")
+            if not entry.deny and (entry.principal, namespace) in permissions:
+                self.replaced.add(item)
 
     def _may_prune(self, section: s.Section, item: Item, value: Any) -> bool:
         """Returns whether --prune may remove this definition if the file lacks it."""

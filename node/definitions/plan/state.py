@@ -6,11 +6,14 @@ from collections.abc import Collection, Iterable
 from typing import Any
 
 from node.api.exchanges import sns_bindings
+from node.base.rpc.paging import PAGE_SIZE_MAX
 from node.base.rpc.provisioning_methods import LIST_RESOURCES
+from node.base.work.pace import paced
+from node.base.work.steps import slices
 from node.definitions.parse import sections as s
 from node.definitions.parse.document import Document
-from node.definitions.parse.file import ALL_NAMESPACES, names_of, parents_of
-from node.definitions.parse.resource_forms import qualify_dead_letter_topic
+from node.definitions.parse.file import ALL_NAMESPACES, Definitions, names_of, parents_of
+from node.definitions.parse.resource_forms import declared_queue, qualify_dead_letter_topic
 from node.definitions.plan.planner import Item
 from node.definitions.plan.users import list_users
 from node.definitions.plan.virtual_hosts import list_hosts
@@ -51,22 +54,43 @@ class ClusterState:
         """Reads all sections, but users, ACLs and quotas only `with_access`."""
         self.caller = await client.security.whoami()
         await self.load_resources(client)
-        self._add(s.VIRTUAL_HOSTS, await list_hosts(client.admin))
-        exchanges = await client.routing.list_exchanges()
-        self._add(s.EXCHANGES, (exchange for exchange in exchanges if not exchange.predeclared))
-        bindings = await client.routing.list_bindings()
-        self._add(s.BINDINGS, (one for one in bindings if not sns_bindings.is_redrive(one)))
-        self._add(s.POLICIES, await client.policies.list_policies())
+        await self._add(s.VIRTUAL_HOSTS, await list_hosts(client.admin))
+        await self._load_routing(client)
         schedules = await client.schedules.list_schedules(namespace=None, with_records=True)
-        self._add(s.SCHEDULES, map(_schedule, schedules))
-        self._add(s.MAPPINGS, await client.mqtt.list_mappings())
+        await self._add(s.SCHEDULES, map(_schedule, schedules))
+        await self._add(s.MAPPINGS, await client.mqtt.list_mappings())
         if with_access:
             for section in s.ACCESS:
                 try:
-                    self._add(section, await _list_access(client, section))
+                    await self._add(section, await _list_access(client, section))
                 except PermissionDenied as error:
                     self.denied[section] = error
         self._mark_automatic()
+
+    async def load_related(self, client: Client, file: Definitions) -> None:
+        """Reads only what an incomplete file is compared with, which needs fewer rights and less
+        time. Queues have only the settings of their declarations."""
+        names = {queue.queue for queue in file.of(s.QUEUES).values()}
+        names.update(binding.queue for binding in file.of(s.BINDINGS).values() if binding.queue)
+        for page in slices(sorted(names), PAGE_SIZE_MAX):
+            listed = await client.routing.list_queues(names=page)
+            replicated = (one for one in listed if one.topic)
+            queues = (declared_queue(q.namespace, q.name, q.config, q.policy) for q in replicated)
+            await self._add(s.QUEUES, queues)
+        await self._load_routing(client)
+        if file.of(s.VIRTUAL_HOSTS):
+            await self._add(s.VIRTUAL_HOSTS, await list_hosts(client.admin))
+        if s.USERS in file.sections or s.ACLS in file.sections:
+            self.caller = await client.security.whoami()
+            for section in (s.USERS, s.ACLS):
+                await self._add(section, await _list_access(client, section))
+
+    async def _load_routing(self, client: Client) -> None:
+        exchanges = await client.routing.list_exchanges()
+        await self._add(s.EXCHANGES, (one for one in exchanges if not one.predeclared))
+        bindings = await client.routing.list_bindings()
+        await self._add(s.BINDINGS, (one for one in bindings if not sns_bindings.is_redrive(one)))
+        await self._add(s.POLICIES, await client.policies.list_policies())
 
     async def load_resources(self, client: Client) -> None:
         """Reads the topics, subscriptions and queues."""
@@ -75,10 +99,10 @@ class ClusterState:
             self.is_mirrored |= page.is_mirrored
             for resource in page.resources:
                 qualify_dead_letter_topic(resource, "default")
-                self._add(s.section_of(s.resource_item(resource)), [resource])
+                await self._add(s.section_of(s.resource_item(resource)), [resource])
 
-    def _add(self, section: s.Section, values: Iterable[Any]) -> None:
-        for value in values:
+    async def _add(self, section: s.Section, values: Iterable[Any]) -> None:
+        async for value in paced(values):
             item = section.item(value)
             is_filtered = self._namespaces and item.namespace
             if not is_filtered or item.namespace in self._namespaces:

@@ -2,38 +2,42 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import groupby
 
 from node.api.provisioning.rules import CHECKED_CALLS_MAX
 from node.base.rpc.provisioning_methods import CHECK_CALLS
-from node.definitions.plan.planner import Item, Planner
+from node.definitions.plan.planner import Change, Item
 from node.definitions.plan.topology import ends_of
 from node.definitions.preview.ordering import planned_call
 from node.v1.provisioning_pb2 import CheckCallsRequest, PlannedCall, Resource
 from quorumq import Client
+from quorumq.errors import BY_REASON, QuorumqError
 
 _REQUEST_BYTES = 256 << 10
 
+Changes = Iterable[tuple[Item, Change]]
 
-async def refused_changes(client: Client, planner: Planner) -> dict[Item, str]:
+
+async def refused_changes(client: Client, changes: Changes) -> dict[Item, QuorumqError]:
     """Returns the reason for each planned change that the cluster would refuse."""
     refusals = {}
     effects = None  # Each request passes on the accumulated effects of the earlier batches.
-    for batch in _batches(planner):
+    for batch in _batches(changes):
         request = CheckCallsRequest(calls=[call for _, call in batch], effects=effects)
         response = await client.admin._call(CHECK_CALLS, request)
         effects = response.effects
         for index, text in sorted(response.refusals.items()):
             item, _ = batch[index]
-            refusals[item] = text
+            reason, _, message = text.partition(": ")
+            refusals[item] = BY_REASON.get(reason, QuorumqError)(message, reason=reason)
     return refusals
 
 
-def _batches(planner: Planner) -> Iterator[list[tuple[Item, PlannedCall]]]:
+def _batches(changes: Changes) -> Iterator[list[tuple[Item, PlannedCall]]]:
     batch = []
     size = 0
-    for item, call in _by_destination(_calls(planner)):
+    for item, call in _by_destination(_calls(changes)):
         batch.append((item, call))
         size += call.ByteSize()
         if len(batch) == CHECKED_CALLS_MAX or size >= _REQUEST_BYTES:
@@ -44,9 +48,9 @@ def _batches(planner: Planner) -> Iterator[list[tuple[Item, PlannedCall]]]:
         yield batch
 
 
-def _calls(planner: Planner) -> Iterator[tuple[Item, PlannedCall]]:
+def _calls(changes: Changes) -> Iterator[tuple[Item, PlannedCall]]:
     planned_topics: dict[str, Resource] = {}
-    for item, change in planner.changes:
+    for item, change in changes:
         for request in change.requests:
             call = planned_call(request, creates=change.outcome == "created")
             resource = call.put_resource.resource

@@ -1,6 +1,6 @@
-"""Recreates the topology of a RabbitMQ definitions file, for the command line and the HTTP API.
+"""Translates an export of RabbitMQ into definitions, and the result of a run back into its terms.
 
-definitions.py reads the file, plan.py translates it without a cluster, with the help of policies.py
-and access.py, and applying.py and storing_policies.py pass it to the planner
-(plan/planner.py). report.py collects what became of each item.
+definitions.py reads the JSON, and parser.py translates it into an `Export` (export.py) without a
+cluster. fitting.py and folding.py complete what depends on the cluster. report.py renders the
+result of an import.
 """

@@ -18,6 +18,15 @@ SECTIONS = (
 )
 
 
+def is_export(data: bytes) -> bool:
+    """Tells RabbitMQ's format from quorumq's, by the key that RabbitMQ writes into every export."""
+    try:
+        document = json.loads(data)
+    except (ValueError, RecursionError):
+        return False
+    return isinstance(document, dict) and "rabbit_version" in document
+
+
 class DefinitionsFile:
     """Offers the items of one virtual host, or of all if `vhost` is None.
 

@@ -1,12 +1,15 @@
-"""Collects what became of each item of an import."""
+"""Describes the result of an import in RabbitMQ's terms."""
 
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import asdict, dataclass
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal
 
-EDIT_ADVICE = "Correct it in the file and import again."
+from node.definitions.parse.findings import EDIT_ADVICE, Finding, Findings
+from node.definitions.plan.planner import Conflict, Item
+from node.definitions.rabbitmq.export import Export, omitted_settings
+from node.definitions.source import Outcome
+from quorumq import errors
 
 ItemOutcome = Literal["created", "updated", "unchanged", "not_imported"]
 
@@ -16,67 +19,45 @@ _KINDS = {
     "virtual host": "virtual_hosts",
 }
 _OUTCOMES: tuple[ItemOutcome, ...] = ("created", "updated", "unchanged", "not_imported")
-
-
-class ImportItem(NamedTuple):
-    kind: str
-    vhost: str
-    name: str
-
-
-@dataclass(frozen=True, slots=True)
-class ImportFinding:
-    """Describes a difference from RabbitMQ. A `note` does not change where messages go."""
-
-    level: Literal["missing", "note"]
-    kind: str
-    vhost: str
-    name: str
-    problem: str
-    advice: str
+_ADVICE: dict[type[errors.QuorumqError], str] = {
+    errors.AlreadyExists: "Delete it and import again, or keep it as it is.",
+    errors.QuotaReached: "Raise the quota or delete what is unused, and import again.",
+    errors.PermissionDenied: "Import again as a principal that has this right.",
+    errors.InvalidRequest: EDIT_ADVICE,
+    errors.NotFound: "Create it and import again.",
+}
+_OTHER_ADVICE = "Import again when this has changed."
 
 
 class ImportReport:
-    def __init__(self) -> None:
-        self.findings: list[ImportFinding] = []
-        self.namespaces: dict[str, str] = {}  # by virtual host
-        self.losses: list[tuple[ImportItem, str]] = []  # See `deletes`.
+    def __init__(self, outcome: Outcome) -> None:
+        assert isinstance(outcome.file, Export)
+        self._export = outcome.file
+        planner = outcome.planner
+        self.namespaces = {vhost: namespace for namespace, vhost in self._export.vhosts.items()}
+        self.findings = Findings(self._export.findings)
         self._counts: Counter[tuple[str, ItemOutcome]] = Counter()
+        for kind, count in planner.unchanged.items():
+            self._count(kind, "unchanged", count)
+        for item, change in planner.changes:
+            self._count(item.kind, "created" if change.outcome == "created" else "updated")
+            if change.outcome == "removed":
+                self.findings.note(item, "This right ends, because the file lacks it.")
+        for item, loss in planner.losses:
+            if planner.may_lose(item):
+                self.findings.note(item, f"It {loss.text}.")
+            else:
+                advice = "Import again with --yes to accept that."
+                self.findings.skip(item, f"It {loss.text}.", advice)
+        for item, error in planner.refusals:
+            self._add_refusal(item, error)
+        for finding in self.findings:
+            if finding.is_skipped:
+                self._count(finding.item.kind, "not_imported")
 
     @property
-    def missing(self) -> int:
-        return sum(finding.level == "missing" for finding in self.findings)
-
-    @property
-    def has_changes(self) -> bool:
-        return any(self._counts[kind, done] for kind in _KINDS for done in ("created", "updated"))
-
-    def count(self, kind: str, outcome: ItemOutcome, number: int = 1) -> None:
-        self._counts[kind.removeprefix("operator "), outcome] += number
-
-    def note(self, item: ImportItem, problem: str, advice: str = "") -> None:
-        self.findings.append(ImportFinding("note", *item, problem, advice))
-
-    def omits_settings(self, vhost: str, reason: str) -> None:
-        """This is only a note, because a virtual host works without its settings."""
-        self.note(ImportItem("virtual host", "", vhost), f"Its settings are left out: {reason}.")
-
-    def lacks(self, item: ImportItem, problem: str, advice: str) -> None:
-        """Records that a part of the item's behavior is not carried over."""
-        self.findings.append(ImportFinding("missing", *item, problem, advice))
-
-    def skip(self, item: ImportItem, problem: str, advice: str) -> None:
-        """Records that the whole item is not carried over."""
-        self.count(item.kind, "not_imported")
-        self.lacks(item, problem, advice)
-
-    def deletes(self, item: ImportItem, loss: str, is_allowed: bool) -> None:
-        """Records that the item would delete existing data. `loss` is the rest of a sentence."""
-        self.losses.append((item, loss))
-        if is_allowed:
-            self.note(item, f"It {loss}.")
-        else:
-            self.skip(item, f"It {loss}.", "Import again with --yes to accept that.")
+    def missing(self) -> list[Finding]:
+        return [finding for finding in self.findings if finding.level == "missing"]
 
     def counts(self) -> dict[str, dict[ItemOutcome, int]]:
         return {
@@ -85,5 +66,23 @@ class ImportReport:
         }
 
     def as_json(self) -> dict[str, Any]:
-        findings = [asdict(finding) for finding in self.findings]
+        findings = [_finding_as_json(finding) for finding in self.findings]
         return {"namespaces": self.namespaces, **self.counts(), "findings": findings}
+
+    def _count(self, kind: str, outcome: ItemOutcome, number: int = 1) -> None:
+        self._counts[kind.removeprefix("operator "), outcome] += number
+
+    def _add_refusal(self, item: Item, error: Exception) -> None:
+        if item.kind == "virtual host":
+            self.findings.append(omitted_settings(item.name, str(error)))
+        elif isinstance(error, Conflict):
+            self.findings.skip(item, str(error), error.advice)
+        else:
+            fitting = (text for kind, text in _ADVICE.items() if isinstance(error, kind))
+            self.findings.skip(item, f"{error}.", next(fitting, _OTHER_ADVICE))
+
+
+def _finding_as_json(finding: Finding) -> dict[str, str]:
+    kind, vhost, name = finding.item
+    identity = {"level": finding.level, "kind": kind, "vhost": vhost, "name": name}
+    return identity | {"problem": finding.problem, "advice": finding.advice}

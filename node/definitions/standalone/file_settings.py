@@ -12,13 +12,12 @@ from node.definitions.parse import sections as s
 from node.definitions.parse.file import Definitions
 from node.definitions.parse.resource_forms import optional
 from node.definitions.parse.resource_settings import stated_settings
+from node.definitions.plan.declarations import declared_settings
 from node.definitions.plan.planner import Item
 from node.definitions.plan.settings import Settings, message_settings
 from node.definitions.plan.topology import binding_settings
-from node.definitions.rabbitmq.applying import permission_item
 from node.definitions.rabbitmq.definitions import DefinitionsFile
-from node.definitions.rabbitmq.plan import ImportPlan
-from node.definitions.rabbitmq.queues import declared_settings
+from node.definitions.rabbitmq.export import Export
 from quorumq.v1.routing_pb2 import ExchangeInfo
 
 WHOLE_ITEM = ""  # In place of the name of a setting, this stands for a whole definition.
@@ -26,9 +25,9 @@ WHOLE_ITEM = ""  # In place of the name of a setting, this stands for a whole de
 ItemSettings = Iterator[tuple[Item, Settings]]
 
 
-def settings_in_file(data: bytes, content: Definitions | ImportPlan) -> ItemSettings:
+def settings_in_file(data: bytes, content: Definitions) -> ItemSettings:
     """Yields each item with its settings. `content` is what was parsed from the file's `data`."""
-    if isinstance(content, ImportPlan):
+    if isinstance(content, Export):
         yield from _imported_settings(content)
         yield from _imported_passwords(data)
     else:
@@ -48,31 +47,29 @@ def _defined_settings(content: Definitions) -> ItemSettings:
                 yield item, message_settings(value)
 
 
-def _imported_settings(plan: ImportPlan) -> ItemSettings:
-    for name, change in plan.virtual_hosts.items():
-        yield Item("virtual host", "", name), message_settings(change.host)
-    for planned in plan.policies:
-        yield Item(*planned.item), message_settings(planned.policy)
-    for item, policy in plan.own_policies.items():
-        yield Item(*item), message_settings(policy)
+def _imported_settings(export: Export) -> ItemSettings:
+    for section, definitions in export.sections.items():
+        for item, value in definitions.items():
+            name = export.name_of(item, value)
+            if section is s.EXCHANGES:
+                yield name, message_settings(ExchangeInfo(config=value.config))
+            elif section is s.QUEUES:
+                yield name, declared_settings(value.delivery.declared)
+            elif item.kind == "binding":
+                # Several bindings can share a name, so each also counts as a whole.
+                yield name, binding_settings(value) | {WHOLE_ITEM: value}
+            elif section is not s.USERS:
+                yield name, message_settings(value)
+    for item, policy in export.own_policies.items():
+        yield item, message_settings(policy)
         if size := policy.settings.retention_bytes:  # A stream stores it under another name.
-            yield Item(*item), {"settings.length_bytes_max": size}
-        if name := policy.settings.alternate_exchange:
-            yield Item(*item), {"config.default_alternate_exchange": name}
-    for exchange in plan.exchanges:
-        yield Item(*exchange.item), message_settings(ExchangeInfo(config=exchange.config))
-    for queue in plan.queues:
-        yield Item(*queue.item), declared_settings(queue.config)
-    for item, binding in plan.bindings:
-        # Several bindings can share an item, so each also counts as a whole.
-        yield Item(*item), binding_settings(binding) | {WHOLE_ITEM: binding}
-    for permission in plan.permissions.values():
-        for entry in permission.entries:
-            yield permission_item(entry), message_settings(entry)
+            yield item, {"settings.length_bytes_max": size}
+        if alternate := policy.settings.alternate_exchange:
+            yield item, {"config.default_alternate_exchange": alternate}
 
 
 def _imported_passwords(data: bytes) -> ItemSettings:
-    """Reads the export itself, because the plan hashes a password with a new salt each time."""
+    """Reads the file itself, because the parser hashes a password with a new salt each time."""
     for user in DefinitionsFile(data, None).items("users"):
         given = [user.fields.get("password"), user.fields.get("password_hash")]
         yield Item("user", "", user.get("name", str)), {"password": given}

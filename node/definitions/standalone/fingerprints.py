@@ -33,7 +33,6 @@ from google.protobuf.message import Message
 from node.api.auth.scram import ITERATIONS
 from node.definitions.parse.file import Definitions
 from node.definitions.plan.planner import Item
-from node.definitions.rabbitmq.plan import ImportPlan
 from node.definitions.standalone.file_settings import WHOLE_ITEM, ItemSettings, settings_in_file
 
 _DIGEST_BYTES = 16
@@ -64,7 +63,7 @@ class Fingerprints:
     def dump(self) -> str:
         return json.dumps(asdict(self))
 
-    def of_file(self, data: bytes, content: Definitions | ImportPlan) -> Fingerprints:
+    def of_file(self, data: bytes, content: Definitions) -> Fingerprints:
         """Returns the fingerprints of another version, with the same salt. It blocks."""
         values_by_setting = _values_as_json(settings_in_file(data, content))
         items: dict[str, _SettingDigests] = {}

@@ -96,7 +96,7 @@ def _read(path: Path) -> bytes:
 
 def _parsed(data: bytes, name: str, *, is_variable: bool) -> DefinitionsSource:
     try:
-        return DefinitionsSource(data, name)
+        return DefinitionsSource.parse(data, name)
     except InvalidDefinitions as error:
         if is_variable and b":" not in data:
             advice = "the variable holds the text, and --definitions takes a path"

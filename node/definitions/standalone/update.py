@@ -15,12 +15,10 @@ from node.base.startup import using_folder
 from node.definitions.descriptions import changed_settings, label
 from node.definitions.errors import DefinitionsRefused
 from node.definitions.parse import sections as s
-from node.definitions.parse.file import Definitions
 from node.definitions.plan.planner import Change, Item, Planner, Selection, everything
 from node.definitions.plan.state import ClusterState
 from node.definitions.plan.users import list_users
-from node.definitions.rabbitmq.applying import permission_item
-from node.definitions.rabbitmq.plan import ImportPlan
+from node.definitions.rabbitmq.export import permission_item
 from node.definitions.source import DefinitionsSource, Outcome
 from node.definitions.standalone.fingerprints import Fingerprints
 from node.protocols.amqp.vhosts import vhost_of
@@ -180,8 +178,7 @@ class Update:
         pending = _differing(await self._compare(self._has_changed))
         if not pending.isdisjoint(self._former_rights):
             return
-        content = self._source.content
-        stated = content.sections[s.USERS] if isinstance(content, Definitions) else {}
+        stated = self._source.content.of(s.USERS)
         returned -= pending
         for item in sorted(returned):
             if not (item in stated and stated[item].is_disabled):
@@ -219,9 +216,7 @@ class Update:
 
     async def _replace_imported_passwords(self) -> None:
         """An import of RabbitMQ's format keeps existing passwords, since it cannot compare them."""
-        plan = self._source.content
-        for user in plan.users if isinstance(plan, ImportPlan) else ():
-            item = Item(*user.item)
+        for item, user in self._source.content.of(s.USERS).items():
             is_from_file = self._applied.has(item) or item in self._departed
             if user.password_hash and is_from_file and self._has_changed(item):
                 await self._client.security.alter_user(item.name, password_hash=user.password_hash)

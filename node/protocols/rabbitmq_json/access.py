@@ -77,12 +77,6 @@ class TranslatedPermission(NamedTuple):
     # A problem and its advice for each part that the entries lack, because it cannot be expressed.
     gaps: list[tuple[str, str]]
 
-    def replaces(self, entry: AclEntry) -> bool:
-        """Returns whether setting this permission supersedes an existing entry. Deny entries, and
-        those on the cluster or on all namespaces, always stay."""
-        is_own = entry.principal == self.user and not entry.deny
-        return is_own and entry.topic.startswith(f"{self.namespace}/")
-
 
 def translate_permission(
     user: str, namespace: str, *, configure: str = "", write: str = "", read: str = ""

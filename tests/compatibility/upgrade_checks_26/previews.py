@@ -20,7 +20,7 @@ policies: [{name: previewed, pattern: ^previewed$, settings: {dead_letter_exchan
 async def check(cluster: LocalCluster, client: Client) -> AsyncIterator[None]:
     async def apply(exchange: str) -> None:
         text = _FILE.replace("EXCHANGE", exchange)
-        await DefinitionsSource(text.encode(), "file").apply_without_loss(client)
+        await DefinitionsSource.parse(text.encode(), "file").apply_without_loss(client)
 
     await apply("previewed.old")
     for number in range(9):

@@ -46,7 +46,7 @@ def console(console, proxy):
 
 
 async def define(client, text):
-    await DefinitionsSource(text.encode(), "file").apply_without_loss(client)
+    await DefinitionsSource.parse(text.encode(), "file").apply_without_loss(client)
 
 
 @pytest.mark.parametrize("topic", ["shop/orders", "../.."])

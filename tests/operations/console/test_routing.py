@@ -195,6 +195,6 @@ async def test_a_stream_queue_is_created_and_shown(console, client):
 
 async def test_a_virtual_host_shows_its_settings_and_limits(console, client):
     file = b"virtual_hosts: [{namespace: tenant, default_queue_type: quorum, queues_max: 7}]"
-    await DefinitionsSource(file, "file").apply_without_loss(client)
+    await DefinitionsSource.parse(file, "file").apply_without_loss(client)
     await console.open("routing/vhosts")
     await expect(console.row("Virtual hosts", "tenant")).to_contain_text("quorum7")

@@ -7,19 +7,20 @@ from collections import Counter
 
 import pytest
 
+from node.api.provisioning import demands
 from node.cli.framework.output import Output
 from node.cli.resources.imports import print_report
-from node.definitions.rabbitmq import applying
-from node.definitions.rabbitmq.definitions import DefinitionsFile
-from node.definitions.rabbitmq.plan import ImportPlan
 from node.definitions.rabbitmq.report import ImportReport
 from node.messaging.policies import service
 from node.protocols.amqp import methods as m
+from node.protocols.rabbitmq_json.policy_json import policy_item
+from node.store.metadata.security.model import ACLS_PER_PRINCIPAL_MAX
 from node.store.metadata.topics.model import TOPICS_MAX
 from quorumq.v1 import queues_pb2 as pb
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.amqp.harness import with_amqp
 from tests.simulation.policies.harness import effective
+from tests.simulation.previews.site import import_file
 from tests.unit.cli.test_rabbitmq_plan import policy
 
 ARGUMENTS = {"x-queue-type": "quorum", "x-message-ttl": 60_000}
@@ -57,10 +58,8 @@ def definitions(length_max=2):
 
 async def imported(client, capsys, document, *, is_dry_run=False, **how):
     """Returns the totals of each outcome, and the problems by name."""
-    report = ImportReport()
-    file = DefinitionsFile(json.dumps(document).encode(), "/")
-    plan = ImportPlan(file, report, with_users=True)
-    await applying.TopologyImporter(client, plan, report, is_dry_run=is_dry_run, **how).run()
+    outcome = await import_file(client, document, is_dry_run=is_dry_run, with_users=True, **how)
+    report = ImportReport(outcome)
     capsys.readouterr()
     print_report(report, Output("json"), is_dry_run=is_dry_run)
     shown = json.loads(capsys.readouterr().out)
@@ -209,3 +208,47 @@ async def test_a_dry_run_finds_conflicts_and_takes_more_queues_than_can_be_dedic
         totals, problems = await imported(client, capsys, {"queues": queues}, is_dry_run=True)
         assert problems == {"0": "It exists with a different length_max (1, not none)."}
         assert totals["created"] == TOPICS_MAX
+
+
+@with_amqp(nodes=1)
+async def test_a_dry_run_foresees_which_policies_exceed_the_limit(cluster, *, capsys, monkeypatch):
+    for module in (service, demands):
+        monkeypatch.setattr(module, "NAMESPACE_POLICIES_MAX", 1)
+    document = {
+        "queues": [{"name": "a"}, {"name": "b"}],
+        "policies": [policy("first", "^a$", 2, max_length=3), policy("second", "", max_length=4)],
+    }
+    async with await ClusterBackend(cluster).connect() as client:
+        for is_dry_run in (True, False):
+            totals, problems = await imported(client, capsys, document, is_dry_run=is_dry_run)
+            assert (totals, problems) == ({"created": 3, "not_imported": 1}, {})
+        assert [queue.policy.length_max for queue in await client.routing.list_queues()] == [0, 4]
+
+
+@with_amqp(nodes=1)
+async def test_a_policy_keeps_its_rule_for_queue_types_if_a_change_would_delete(cluster, *, capsys):
+    async with await ClusterBackend(cluster).connect() as client:
+        await client.policies.set_policy("jobs", "^jobs$", priority=1, delivery_limit=5)
+        await client.policies.set_policy("short", "^jobs$", length_max=1)
+        await client.routing.declare_queue("jobs")
+        for _ in range(3):
+            await client.routing.publish("", b"job", routing_key="jobs")
+        stored, _ = await client.policies.list_policies()
+        document = {"policies": [policy_item(stored)]}
+        result = await imported(client, capsys, document, allow_data_loss=True)
+        assert result == ({"unchanged": 1}, {})
+        assert (await client.routing.get_queue("jobs")).policy_name == "jobs"
+
+
+@with_amqp(nodes=1)
+async def test_a_refused_right_does_not_affect_other_users(cluster, *, capsys):
+    names = "|".join(f"^q{number}$" for number in range(ACLS_PER_PRINCIPAL_MAX + 1))
+    rights = {"ada": names, "bob": "^jobs$", "absent": "^jobs$"}
+    document = {
+        "users": [{"name": "ada"}, {"name": "bob"}],
+        "permissions": [{"user": user, "read": read} for user, read in rights.items()],
+    }
+    async with await ClusterBackend(cluster).connect() as client:
+        _, problems = await imported(client, capsys, document)
+        assert [name.split()[0] for name in sorted(problems)] == ["absent", "ada"]
+        assert len(await client.security.list_acls("bob")) == 1

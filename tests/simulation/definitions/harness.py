@@ -1,5 +1,6 @@
 """Runs the steps of `quorumq definitions` on a simulated node that requires authentication."""
 
+import json
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
@@ -20,6 +21,10 @@ SHOP = Path(__file__).with_name("shop.yaml").read_text()
 PASSWORD = "an-example-password"
 
 
+def rabbitmq_export(sections):
+    return json.dumps({"rabbit_version": "4.2.5", **sections})
+
+
 class Operator:
     def __init__(self, cluster, client, resources):
         self.cluster = cluster
@@ -34,7 +39,9 @@ class Operator:
         return Operator(self.cluster, client, self._resources)
 
     async def compare(self, text, *, prunes=False):
-        return await DefinitionsSource(text.encode(), "file", prunes=prunes).compare(self.client)
+        return await DefinitionsSource.parse(text.encode(), "file", prunes=prunes).compare(
+            self.client
+        )
 
     async def drift(self, text, *, prunes=False):
         trial = await self.compare(text, prunes=prunes)
@@ -43,7 +50,7 @@ class Operator:
 
     async def apply(self, text, *, prunes=False):
         """Confirms any loss, and returns the changes, which must be those that were announced."""
-        source = DefinitionsSource(text.encode(), "file", prunes=prunes)
+        source = DefinitionsSource.parse(text.encode(), "file", prunes=prunes)
         trial = await source.compare(self.client)
         assert trial.problems == []
         outcome = await source.apply(self.client, trial)

@@ -11,7 +11,7 @@ from node.definitions.errors import DefinitionsRefused
 from node.definitions.parse.sections import SECTIONS
 from node.definitions.source import DefinitionsSource
 from quorumq.errors import PermissionDenied
-from tests.simulation.definitions.harness import PASSWORD, SHOP, as_root
+from tests.simulation.definitions.harness import PASSWORD, SHOP, as_root, rabbitmq_export
 from tests.simulation.harness import ROOT_TOKEN
 from tests.simulation.rights.names import EXISTING, HIDDEN
 from tests.simulation.rights.protocols.http import _request
@@ -82,7 +82,7 @@ async def test_settings_change_in_place(root):
 @as_root
 async def test_messages_are_deleted_only_after_a_confirmation(root):
     await root.apply("queues: [{name: jobs}]")
-    pruning = DefinitionsSource(b"{namespaces: [default], queues: []}", "file", prunes=True)
+    pruning = DefinitionsSource.parse(b"{namespaces: [default], queues: []}", "file", prunes=True)
     while_empty = await pruning.compare(root.client)
     await root.client.routing.declare_queue("newer")
     await fill(root, "jobs")
@@ -118,7 +118,7 @@ async def test_one_impossible_item_prevents_all_changes(root):
         "bindings: [{source: typo, queue: jobs}]": "exchange typo is neither",
         "acls: [{principal: typo, actions: admin, topic: a}]": "user typo is neither",
     }.items():
-        source = DefinitionsSource(f"users: [{{name: ada}}]\n{item}".encode(), "file")
+        source = DefinitionsSource.parse(f"users: [{{name: ada}}]\n{item}".encode(), "file")
         (found,) = (await source.compare(root.client)).problems
         assert found.startswith("file: line 2: ")
         assert problem in found
@@ -145,7 +145,9 @@ async def test_rights_are_never_wider_than_in_one_of_two_files(root):
             with pytest.raises(ConnectionError):
                 await root.apply(file("b/*", "a/jobs"))
             assert {one.topic for one in await root.client.security.list_acls()} == expected
-    await root.apply(json.dumps({"permissions": [{"user": "ada", "vhost": "b", "read": "^x$"}]}))
+    await root.apply(
+        rabbitmq_export({"permissions": [{"user": "ada", "vhost": "b", "read": "^x$"}]})
+    )
     assert {one.topic for one in await root.client.security.list_acls()} == {"a/jobs", "b/x"}
 
 
@@ -153,7 +155,9 @@ async def test_rights_are_never_wider_than_in_one_of_two_files(root):
 @as_root
 async def test_an_imported_prefix_keeps_its_meaning_in_an_export(root):
     await root.client.security.create_user("ada")
-    await root.apply(json.dumps({"permissions": [{"user": "ada", "vhost": "b", "read": r"^x\."}]}))
+    await root.apply(
+        rabbitmq_export({"permissions": [{"user": "ada", "vhost": "b", "read": r"^x\."}]})
+    )
     exported = await root.export()
     await root.apply(NOTHING, prunes=True)
     await root.apply(exported)
@@ -188,7 +192,7 @@ async def test_a_file_of_rabbitmq_changes_arguments_in_place(root):
         }
         common = {"vhost": "/", "durable": True}
         queues = [{"name": name, "arguments": one, **common} for name, one in arguments.items()]
-        return json.dumps({"queues": queues})
+        return rabbitmq_export({"queues": queues})
 
     await root.apply("queues: [{name: jobs, length_max: 5, storage: {retention_ms: 9d}}]")
     await root.apply(file(length=5, age="1D"))

@@ -6,7 +6,7 @@ import pytest
 
 from node.definitions.preview import trial
 from node.messaging.mqtt.mappings.service import FILTERS_PER_TARGET_MAX
-from tests.simulation.definitions.harness import SHOP, as_root
+from tests.simulation.definitions.harness import SHOP, as_root, rabbitmq_export
 
 pytestmark = pytest.mark.longer
 
@@ -34,7 +34,7 @@ async def test_items_that_fit_one_by_one_exceed_a_quota_together(root):
         f"{queues}\ntopics: [{{name: log, partitions: 2}}]",
         f"{queues}\nmappings: [{{topic_filter: a, exchange: amq.topic}}]",
         queues + quota(2),
-        json.dumps({"queues": [{"name": name, "vhost": "/"} for name in "abc"]}),
+        rabbitmq_export({"queues": [{"name": name, "vhost": "/"} for name in "abc"]}),
     ):
         (problem,) = (await root.compare(text)).problems
         assert "partitions in namespace default" in problem
@@ -66,7 +66,7 @@ async def test_a_missing_right_is_found_for_every_kind(root):
         "bindings: [{source: events, queue: my.q}]",
         "schedules: [{name: mine, queue: jobs, cron: 0 3 * * *, record: {value: a}}]",
         "mappings: [{topic_filter: a, exchange: my.x}]",
-        json.dumps({"queues": [{"name": "other", "vhost": "/"}]}),
+        rabbitmq_export({"queues": [{"name": "other", "vhost": "/"}]}),
     ):
         (problem,) = (await ci.compare(text)).problems
         assert "PERMISSION_DENIED" in problem
@@ -91,7 +91,7 @@ async def test_a_file_cannot_take_away_a_right_that_its_later_items_need(root):
 @as_root
 async def test_a_queue_in_rabbitmqs_format_is_declared_as_a_client_would(root):
     def file(name):
-        return json.dumps({"queues": [{"name": name, "vhost": "/"}]})
+        return rabbitmq_export({"queues": [{"name": name, "vhost": "/"}]})
 
     await root.apply(file("jobs"))
     assert await root.drift("queues: [{name: jobs}]") == set()

@@ -7,7 +7,7 @@ import pytest
 from node.definitions.plan.planner import Accepted
 from node.definitions.source import DefinitionsSource
 from tests.simulation.definitions.harness import as_root
-from tests.simulation.previews.site import import_file
+from tests.simulation.previews.site import import_source
 
 pytestmark = pytest.mark.longer
 
@@ -30,7 +30,7 @@ async def ready(client, name="jobs"):
 
 
 async def previewed(client, text):
-    source = DefinitionsSource(f"namespaces: [default]\n{text}".encode(), "file", prunes=True)
+    source = DefinitionsSource.parse(f"namespaces: [default]\n{text}".encode(), "file", prunes=True)
     trial = await source.compare(client)
     assert trial.problems == []
     assert trial.planner.losses
@@ -86,17 +86,12 @@ async def test_an_import_is_refused_once_it_would_remove_more(root):
     client = root.client
     file = {"policies": [{"name": "p", "pattern": "jobs", "definition": {"max-length": 2}}]}
 
-    async def confirmation():
-        shown = {}
-        trial = await import_file(client, file, is_dry_run=True, allow_data_loss=True, shown=shown)
-        return {"confirmed": {item for item, _ in trial.losses}, "shown": shown}
-
+    source = import_source(file)
     await fill(client, 5)
-    answer = await confirmation()
+    confirmed = await source.compare(client)
     await fill(client, 1)
-    report = await import_file(client, file, is_dry_run=False, **answer)
-    assert "out of date" in str(report.findings)
+    assert "out of date" in str((await source.apply(client, confirmed)).problems)
     assert (await client.routing.get_queue("jobs")).ready_messages == 6
-    await import_file(client, file, is_dry_run=False, **await confirmation())
+    await source.apply(client, await source.compare(client))
     await asyncio.sleep(5)
     assert (await client.routing.get_queue("jobs")).ready_messages == 2

@@ -79,7 +79,7 @@ def lowered(limit, value):
 def test_the_item_that_exceeds_a_limit_is_named_in_advance(case, monkeypatch, tmp_path):
     limit, value, text = CASES[case]
     lines = [line.strip() for line in text.splitlines()]
-    source = DefinitionsSource("\n".join(lines).encode(), "file")
+    source = DefinitionsSource.parse("\n".join(lines).encode(), "file")
 
     async def scenario(root):
         catalog = root.cluster.nodes[1].broker.catalog

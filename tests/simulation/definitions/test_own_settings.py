@@ -38,7 +38,7 @@ async def check_refused(root, old, new, count):
         with pytest.raises(click.UsageError, match="needs --yes"):
             command._confirm_losses(trial, yes=False, confirms_empty=False)
     with pytest.raises(DefinitionsRefused):
-        await DefinitionsSource(new.encode(), "file").apply_without_loss(root.client)
+        await DefinitionsSource.parse(new.encode(), "file").apply_without_loss(root.client)
     ((_, change),) = trial.planner.changes
     (request,) = change.requests
     request.allow_data_loss = False

@@ -25,7 +25,7 @@ def operator(site):
 
 def pruning_of(section):
     empty = f"{{namespaces: default, {section}: []}}"
-    return DefinitionsSource(empty.encode(), "file", prunes=True)
+    return DefinitionsSource.parse(empty.encode(), "file", prunes=True)
 
 
 @as_root
@@ -60,7 +60,7 @@ async def test_a_standby_follows_the_pruning_of_its_source_and_refuses_its_own(s
     await source.client.send("kept", b"job")
     await standby.mirror()
     await standby.caught_up()
-    pruning = DefinitionsSource(nothing.encode(), "file", prunes=True)
+    pruning = DefinitionsSource.parse(nothing.encode(), "file", prunes=True)
     with pytest.raises(DefinitionsRefused):
         await pruning.apply_without_loss(standby.client)
     assert "while a mirror" in (await pruning.compare(standby.client)).problems[0]

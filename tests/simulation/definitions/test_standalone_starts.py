@@ -1,7 +1,6 @@
 """Checks what the starts of a standalone node do with its definitions."""
 
 import asyncio
-import json
 import logging
 import os
 import tempfile
@@ -26,7 +25,7 @@ from node.store.storage.data_key import DataKey
 from node.v1.provisioning_pb2 import ComparePasswordRequest
 from quorumq.security import Security
 from tests.simulation.api.secured import caller
-from tests.simulation.definitions.harness import PASSWORD, as_root
+from tests.simulation.definitions.harness import PASSWORD, as_root, rabbitmq_export
 from tests.simulation.harness import ROOT_TOKEN
 from tests.simulation.sqs.harness import Sqs, redrive
 
@@ -263,7 +262,7 @@ async def test_a_user_that_returns_is_enabled_with_the_password_and_rights_of_th
 async def test_a_user_that_returns_to_rabbitmqs_format_gets_its_new_password(root):
     async with new_volume(root) as volume:
         await volume.start(rabbitmq_file(), is_first=True)
-        await volume.start(json.dumps({"vhosts": [{"name": "/"}]}))
+        await volume.start(rabbitmq_export({"vhosts": [{"name": "/"}]}))
         log = await volume.start(rabbitmq_file(read="").replace(PASSWORD, "a-rotated-password"))
         assert "INFO removed permission billing (consume on *)" in log
         assert await has_password(root, "a-rotated-password")
@@ -444,7 +443,7 @@ async def test_the_record_is_encrypted_with_the_volume(root):
 
 
 def rabbitmq_file(*queues, read=".*"):
-    return json.dumps(
+    return rabbitmq_export(
         {
             "vhosts": [{"name": "/"}],
             "users": [{"name": "billing", "password": PASSWORD}],
@@ -478,7 +477,7 @@ async def test_an_edit_of_rabbitmqs_format_changes_only_its_own_settings(root):
     def text(ttl, **others):
         settings = {"message-ttl": ttl} | ({"max-length": 5} if others else {})
         arguments = {f"x-{name}": value for name, value in settings.items()}
-        return json.dumps(
+        return rabbitmq_export(
             {
                 "vhosts": [{"name": "/", "description": str(ttl), **others}],
                 "policies": [{"vhost": "/", "name": "p", "pattern": "x", "definition": settings}],

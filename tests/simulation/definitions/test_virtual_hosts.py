@@ -5,7 +5,7 @@ import json
 import pytest
 
 from node.protocols.rabbitmq_json.items import InvalidDefinitions
-from tests.simulation.definitions.harness import as_root
+from tests.simulation.definitions.harness import as_root, rabbitmq_export
 from tests.simulation.definitions.test_checking import user_with
 
 pytestmark = pytest.mark.longer
@@ -24,7 +24,7 @@ def rabbitmq_file(limits):
     metadata = {"description": "The shop", "tags": ["eu"], "default_queue_type": "quorum"}
     parameter = {"component": "vhost-limits", "vhost": "shop", "name": "limits", "value": limits}
     vhosts = [{"name": "/"}, {"name": "shop", "metadata": metadata}]
-    return json.dumps({"vhosts": vhosts, "parameters": [parameter] if limits else []})
+    return rabbitmq_export({"vhosts": vhosts, "parameters": [parameter] if limits else []})
 
 
 @as_root

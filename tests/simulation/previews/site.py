@@ -6,10 +6,9 @@ from contextlib import suppress
 from dataclasses import replace
 
 from node.definitions.parse.sections import POLICIES
-from node.definitions.rabbitmq.applying import TopologyImporter
+from node.definitions.plan.planner import Accepted
 from node.definitions.rabbitmq.definitions import DefinitionsFile
-from node.definitions.rabbitmq.plan import ImportPlan
-from node.definitions.rabbitmq.report import ImportReport
+from node.definitions.rabbitmq.parser import read_export
 from node.definitions.source import DefinitionsSource
 from node.protocols.rabbitmq_json.items import Definition
 from node.protocols.rabbitmq_json.policy_json import policy_of
@@ -115,11 +114,12 @@ class Site:
         ]
         file["policies"] = [one for one in self.policies.values() if not _is_operator(one)]
         common = {"vhost": "/", "durable": True}
-        return {name: [one | common for one in items] for name, items in file.items()}
+        sections = {name: [one | common for one in items] for name, items in file.items()}
+        return {"rabbit_version": "4.2.5", **sections}
 
     async def apply(self, file, *, prunes=False):
         """Confirms the preview of a file, and returns its impacts."""
-        source = DefinitionsSource(json.dumps(file).encode(), "file", prunes=prunes)
+        source = DefinitionsSource.parse(json.dumps(file).encode(), "file", prunes=prunes)
         trial = await source.compare(self.client)
         outcome = await source.apply(self.client, trial)
         assert outcome.planner.refusals == []
@@ -162,12 +162,18 @@ async def preview(client, **removal):
     return (await client.policies._call(methods.PREVIEW_REMOVAL, request)).impact
 
 
-async def import_file(client, file, **how):
-    """Imports RabbitMQ's definitions into the default virtual host, and returns the report."""
-    report = ImportReport()
-    plan = ImportPlan(DefinitionsFile(json.dumps(file).encode(), "/"), report, with_users=False)
-    await TopologyImporter(client, plan, report, **how).run()
-    return report
+def import_source(file, *, with_users=False):
+    """Returns an import of RabbitMQ's definitions into the default virtual host."""
+    export = read_export(DefinitionsFile(json.dumps(file).encode(), "/"), with_users=with_users)
+    return DefinitionsSource(export, is_import=True)
+
+
+async def import_file(client, file, *, is_dry_run=False, allow_data_loss=False, with_users=False):
+    """Does what `quorumq import rabbitmq` does without a terminal, and returns the outcome."""
+    source = import_source(file, with_users=with_users)
+    trial = await source.compare(client, omits_losses=not allow_data_loss)
+    accepted = Accepted.ANYTHING if allow_data_loss else Accepted.AS_SHOWN
+    return trial if is_dry_run else await source.apply(client, trial, accepted=accepted)
 
 
 def policy_message(policy):

@@ -6,6 +6,7 @@ import pytest
 
 from node.base.impact_text import described_loss
 from node.definitions.preview import ordering
+from node.definitions.rabbitmq.report import ImportReport
 from node.definitions.source import DefinitionsSource
 from node.messaging.policies import destinations, losses
 from quorumq.v1 import queues_pb2 as pb
@@ -51,7 +52,7 @@ async def lengths(root, *names):
 
 
 async def apply_unasked(root, text):
-    await DefinitionsSource(text.encode(), "file").apply_without_loss(root.client)
+    await DefinitionsSource.parse(text.encode(), "file").apply_without_loss(root.client)
 
 
 @with_backlog
@@ -284,9 +285,10 @@ def rabbitmq_policy(name, pattern, priority, definition):
 async def left_out_by_import(root, file):
     """Returns the names that an import omits, which its dry run must have announced."""
     announced = await import_file(root.client, file, is_dry_run=True)
-    report = await import_file(root.client, file, is_dry_run=False)
-    assert (report.losses, report.counts()) == (announced.losses, announced.counts())
-    return {item.name for item, _ in report.losses}
+    outcome = await import_file(root.client, file, is_dry_run=False)
+    assert ImportReport(outcome).counts() == ImportReport(announced).counts()
+    assert sorted(ImportReport(outcome).findings) == sorted(ImportReport(announced).findings)
+    return {item.name for item, _ in outcome.planner.losses}
 
 
 @pytest.mark.parametrize("steps", [ordering._STEPS_PER_STAGE_MAX, 1])

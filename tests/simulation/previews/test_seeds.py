@@ -103,8 +103,8 @@ async def import_unasked(site):
     site.topology.binding(site.random.choice(site.topology.exchange_names))
     file = site.rabbitmq_file()
     dry_run = await import_file(site.client, file, is_dry_run=True)
-    report = await import_file(site.client, file, is_dry_run=False)
-    assert dict(report.losses).keys() == dict(dry_run.losses).keys()
+    outcome = await import_file(site.client, file, is_dry_run=False)
+    assert dict(outcome.planner.losses).keys() == dict(dry_run.planner.losses).keys()
     return []
 
 

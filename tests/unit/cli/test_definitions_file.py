@@ -7,7 +7,7 @@ import pytest
 
 from node.definitions.parse import sections
 from node.definitions.parse.document import dump, parse
-from node.definitions.parse.file import Definitions
+from node.definitions.parse.file import read_definitions
 from node.definitions.source import DefinitionsSource
 from node.protocols.rabbitmq_json.items import InvalidDefinitions
 from node.store.metadata import kinds
@@ -28,7 +28,10 @@ def test_each_kind_of_catalog_row_has_a_section_unless_it_is_a_secret_or_state()
     ids=["yaml", "json"],
 )
 def test_files_are_read_as_editors_save_them(text, encoding):
-    assert [item.name for item in Definitions(text.encode(encoding), Path()).lines] == ["007", "📦"]
+    assert [item.name for item in read_definitions(text.encode(encoding), Path()).lines] == [
+        "007",
+        "📦",
+    ]
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
@@ -64,33 +67,34 @@ def test_other_encodings_are_refused_with_a_remedy(encoding, line):
 )
 def test_an_error_names_its_place(text, error):
     with pytest.raises(InvalidDefinitions) as raised:
-        Definitions(text.encode(), Path())
+        read_definitions(text.encode(), Path())
     assert error in str(raised.value)
     assert "top-secret" not in str(raised.value)
 
 
 def test_a_password_file_is_found_beside_the_definitions(tmp_path):
     (tmp_path / "ada").write_bytes(b"top-secret\r\n")
-    file = Definitions(b"users: [{name: ada, password: {file: ada}}]", tmp_path)
+    file = read_definitions(b"users: [{name: ada, password: {file: ada}}]", tmp_path)
     assert [user.password for user in file.of(sections.USERS).values()] == ["top-secret"]
 
 
 def test_a_policy_can_have_a_negative_priority():
     text = b"policies: [{name: a, pattern: '', priority: -1, settings: {length_max: 1}}]"
-    assert [one.priority for one in Definitions(text, Path()).of(sections.POLICIES).values()] == [
-        -1
-    ]
+    assert [
+        one.priority for one in read_definitions(text, Path()).of(sections.POLICIES).values()
+    ] == [-1]
 
 
 def test_a_damaged_limit_or_export_is_refused_at_its_place():
     limit = '{"component": "vhost-limits", "name": "limits", "value": {"max-queues": "n/a"}}'
+    export = f'{{"rabbit_version": "4.2.5", "parameters": [{limit}]}}'
     for text, problem in {
-        f'{{"parameters": [{limit}]}}': r"parameters\[0\].value: max-queues must be an integer",
-        '{"rabbit_version": "4.2.5", "queues": [],}': "not valid JSON.*line 1 column",
+        export: r"parameters\[0\].value: max-queues must be an integer",
+        '{"rabbit_version": "4.2.5", "queues": [],}': "line 1.*rabbit_version",
         "virtual_hosts: [{namespace: '', queues_max: 0}]": "line 1.*namespace: is empty",
     }.items():
         with pytest.raises(InvalidDefinitions, match=problem):
-            DefinitionsSource(text.encode(), "file")
+            DefinitionsSource.parse(text.encode(), "file")
 
 
 @pytest.mark.parametrize(
@@ -112,11 +116,11 @@ def test_an_argument_has_the_type_that_yaml_gives_it(spelling, expected):
     "text", ["yes", "NO", "Off", "007", "089", "+49", "0x1F", "0o17", "1_000", ".5", "1:30", ".inf"]
 )
 def test_an_ambiguous_argument_stays_text_with_a_warning_and_is_exported_in_quotes(text):
-    file = Definitions(
+    file = read_definitions(
         f"bindings:\n- source: a\n  queue: b\n  arguments:\n    c: {text}".encode(), Path()
     )
     (binding,) = map(sections.BINDINGS.write, file.of(sections.BINDINGS).values())
     assert binding["arguments"] == {"c": text}
     (warning,) = file.warnings
     assert warning.startswith("line 5: bindings[0].arguments.c: is read as text")
-    assert Definitions(dump({"bindings": [binding]}).encode(), Path()).warnings == []
+    assert read_definitions(dump({"bindings": [binding]}).encode(), Path()).warnings == []

@@ -30,7 +30,7 @@ REFUSED = {
     "JSON": (json.dumps({"vhosts": [[]] * 300_000}), "more than 500,000 values"),
     "patterns": (f"policies: [&a {POLICY}{', *a' * 2_000}]", "more than 2,000 policies"),
     "patterns of RabbitMQ": (
-        json.dumps({"policies": [POLICY | {"definition": {}}] * 2_001}),
+        json.dumps({"rabbit_version": "4", "policies": [POLICY | {"definition": {}}] * 2_001}),
         "more than 2,000 policies",
     ),
     "a long name above many values": (
@@ -46,7 +46,7 @@ def test_an_upload_is_refused_before_it_takes_much_memory(case):
     tracemalloc.start()
     try:
         with pytest.raises(InvalidDefinitions, match=problem):
-            DefinitionsSource(text.encode(), "file", is_uploaded=True)
+            DefinitionsSource.parse(text.encode(), "file", is_uploaded=True)
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
@@ -54,7 +54,9 @@ def test_an_upload_is_refused_before_it_takes_much_memory(case):
 
 
 def test_a_command_accepts_what_is_too_large_for_an_upload():
-    source = DefinitionsSource(f"{multiplied('x', 6)}\nqueues: [{{name: a}}]".encode(), "file")
+    source = DefinitionsSource.parse(
+        f"{multiplied('x', 6)}\nqueues: [{{name: a}}]".encode(), "file"
+    )
     assert [item.name for item in source.content.lines] == ["a"]
 
 

@@ -9,9 +9,9 @@ from click.testing import CliRunner
 
 from node.cli.framework.failures import USAGE, CommandFailed
 from node.cli.resources import imports
+from node.definitions.parse import sections as s
 from node.definitions.rabbitmq.definitions import DefinitionsFile
-from node.definitions.rabbitmq.plan import ImportPlan
-from node.definitions.rabbitmq.report import ImportReport
+from node.definitions.rabbitmq.parser import read_export
 from node.protocols.rabbitmq_json.access import patterns_of
 from node.protocols.rabbitmq_json.items import InvalidDefinitions
 from node.protocols.rabbitmq_json.policy_json import policy_item
@@ -19,14 +19,13 @@ from quorumq.security import ACTIONS
 from quorumq.v1.policies_pb2 import PolicySettings
 
 
-def planned(document, vhost=None, *, with_users=False):
+def parsed(document, vhost=None, *, with_users=False):
     data = document if isinstance(document, bytes) else json.dumps(document).encode()
-    report = ImportReport()
-    return ImportPlan(DefinitionsFile(data, vhost), report, with_users=with_users), report
+    return read_export(DefinitionsFile(data, vhost), with_users=with_users)
 
 
-def missing(report):
-    return [(one.kind, one.name) for one in report.findings if one.level == "missing"]
+def missing(export):
+    return [(one.item.kind, one.item.name) for one in export.findings if one.level == "missing"]
 
 
 def policy(name, pattern, priority=0, apply_to="all", **settings):
@@ -43,8 +42,8 @@ def policy(name, pattern, priority=0, apply_to="all", **settings):
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
 def test_files_of_any_unicode_encoding_are_read(encoding):
     text = '{\r\n"queues": [{"name": "büro", "vhost": "/prod", "arguments": []}]}\r\n'
-    (queue,) = planned(text.encode(encoding))[0].queues
-    assert (queue.item.name, queue.namespace) == ("büro", ".2Fprod.esc")
+    (queue,) = parsed(text.encode(encoding)).of(s.QUEUES)
+    assert (queue.name, queue.namespace) == ("büro", ".2Fprod.esc")
 
 
 @pytest.mark.parametrize(
@@ -74,17 +73,17 @@ def test_a_malformed_file_is_refused_with_the_cause(document, message):
 
 def test_the_virtual_host_comes_from_the_option_or_the_file():
     def namespaces(document, vhost=None):
-        return [queue.namespace for queue in planned(document, vhost)[0].queues]
+        return [queue.namespace for queue in parsed(document, vhost).of(s.QUEUES)]
 
     single = {"queues": [{"name": "a"}]}
     assert namespaces(single) == ["default"]
-    assert "/ was assumed" in planned(single)[1].findings[0].problem
+    assert "/ was assumed" in parsed(single).findings[0].problem
     assert namespaces(single | {"original_vhost_name": "shop"}) == ["shop"]
     assert namespaces(single | {"original_vhost_name": "shop"}, "copy") == ["copy"]
     whole = {"queues": [{"name": "a", "vhost": "/"}, {"name": "a", "vhost": "shop"}]}
     assert namespaces(whole, "shop") == ["shop"]
     with pytest.raises(InvalidDefinitions, match="no virtual host 'shpo', only '/', 'shop'"):
-        planned(whole, "shpo")
+        parsed(whole, "shpo")
 
 
 @pytest.mark.parametrize(
@@ -109,15 +108,15 @@ def test_the_virtual_host_comes_from_the_option_or_the_file():
 )
 def test_a_definition_becomes_settings_and_is_returned_as_given(apply_to, definition, settings):
     given = policy("p", "^a", 3, apply_to) | {"definition": definition, "vhost": "/"}
-    plan, report = planned({"policies": [given]})
-    assert plan.policies[0].policy.settings == PolicySettings(**settings)
-    assert policy_item(plan.policies[0].policy) == given
-    assert missing(report) == []
+    export = parsed({"policies": [given]})
+    assert export.policies[0].policy.settings == PolicySettings(**settings)
+    assert policy_item(export.policies[0].policy) == given
+    assert missing(export) == []
 
 
 def test_what_has_no_equivalent_is_listed_without_secrets():
     uri = {"uri": "amqp://user:secret@localhost"}
-    plan, report = planned(
+    export = parsed(
         {
             "queues": [
                 {"name": "log", "arguments": {"x-queue-type": "jms"}},
@@ -142,7 +141,7 @@ def test_what_has_no_equivalent_is_listed_without_secrets():
         },
         with_users=True,
     )
-    assert sorted(missing(report)) == [
+    assert sorted(missing(export)) == [
         ("binding", "amq.rabbitmq.log -> q"),
         ("exchange", "later"),
         ("policy", "federated"),
@@ -154,10 +153,10 @@ def test_what_has_no_equivalent_is_listed_without_secrets():
         ("shovel", "move"),
         ("user", "a b"),
     ]
-    assert [queue.item.name for queue in plan.queues] == ["tagged"]
-    assert plan.bindings == []
-    assert {"tagged", "amq.gen-1", "ada", "posix"} < {one.name for one in report.findings}
-    assert "secret" not in repr(report.findings)
+    assert [queue.name for queue in export.of(s.QUEUES)] == ["tagged"]
+    assert export.of(s.BINDINGS) == {}
+    assert {"tagged", "amq.gen-1", "ada", "posix"} < {one.item.name for one in export.findings}
+    assert "secret" not in repr(export.findings)
 
 
 @pytest.mark.parametrize(
@@ -187,10 +186,10 @@ def test_a_permission_never_grants_more_than_it_did():
     def grants(configure, write, read):
         rights = {"configure": configure, "write": write, "read": read}
         document = {"permissions": [{"user": "ada", "vhost": "shop", **rights}]}
-        plan, report = planned(document, with_users=True)
-        (permission,) = plan.permissions.values()
+        export = parsed(document, with_users=True)
+        entries = export.of(s.ACLS).values()
         names = {number: name for name, number in ACTIONS.items()}
-        return [(names[one.action], one.topic) for one in permission.entries], report.missing
+        return [(names[one.action], one.topic) for one in entries], len(missing(export))
 
     assert grants(".*", ".*", ".*") == ([("admin", "shop/*")], 0)
     assert grants(".*", "^in$", "") == ([("produce", "shop/in")], 1)
@@ -199,3 +198,10 @@ def test_a_permission_never_grants_more_than_it_did():
     assert grants(r"^a\.b", r"^a\.", "^a")[0][0] == ("admin", "shop/a.b**")
     assert grants("^a", r"^a\.", "^a") == ([("produce", "shop/a.**"), ("consume", "shop/a*")], 1)
     assert grants("", r"^amq\.", "") == ([("produce", "shop/amq.**")], 1)
+
+
+@pytest.mark.parametrize("name", ["*", "group:admins"])
+def test_a_permission_is_given_only_to_a_user(name):
+    export = parsed({"permissions": [{"user": name, "read": ".*"}]}, with_users=True)
+    assert (export.of(s.ACLS), export.permissions) == ({}, [])
+    assert missing(export) == [("permission", name)]

@@ -23,7 +23,7 @@ def _version(number, *, prunes):
         "bindings": [{"source": "amq.fanout", "queue": passing, **place}],
         "acls": [{"principal": _READERS, "actions": "consume", "topic": f"{_NAMESPACE}/{passing}"}],
     }
-    return DefinitionsSource(json.dumps(document).encode(), "file", prunes=prunes)
+    return DefinitionsSource.parse(json.dumps(document).encode(), "file", prunes=prunes)
 
 
 class DefinitionChanges:
