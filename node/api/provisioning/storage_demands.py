@@ -59,15 +59,16 @@ class StorageDemands:
         """Covers the resource's topic, then its subscription, and then its record as a queue."""
         topic = self._catalog.topic_by_name(wanted.topic)
         is_topic_planned = call.HasField("planned_topic")  # An earlier call defines the topic.
+        prefers_shared = call.declare_queue.prefers_shared
         if topic is not None and not call.creates and wanted.HasField("storage"):
             yield from self._of_alteration(topic, wanted)
             topic_definition = wanted
         elif topic is None and not is_topic_planned:
-            yield from self.of_new_topic(wanted)
+            yield from self.of_new_topic(wanted, prefers_shared=prefers_shared)
             topic_definition = wanted
         else:
             topic_definition = call.planned_topic
-        is_shared = self.is_shared(wanted.topic, topic_definition)
+        is_shared = self.is_shared(wanted.topic, topic_definition, prefers_shared=prefers_shared)
 
         if call.creates and wanted.subscription:
             is_stream = wanted.delivery.kind == SUBSCRIPTION_KIND_STREAM
@@ -83,21 +84,23 @@ class StorageDemands:
             size = len(wanted.queue.encode()) + len(wanted.sqs)
             yield from self.of_object(objects.QUEUE_KIND, key_of(wanted), size)
 
-    def is_shared(self, name: str, planned: pb.Resource) -> bool:
+    def is_shared(self, name: str, planned: pb.Resource, *, prefers_shared: bool = False) -> bool:
         """Returns whether the topic will be shared. `planned` is empty if it does not change."""
         if (topic := self._catalog.topic_by_name(name)) is not None:
             return topic.is_shared and planned.storage.placement != PLACEMENT_DEDICATED
         declared = planned.delivery.declared
         kind = queue_kind(declared) if planned.queue else ResourceKind.TOPIC
         subject = named_subject(name, kind)
-        prefers_shared = bool(planned.queue) and not declared.stream
-        return is_placed_shared(self._catalog, planned.storage, subject, by_default=prefers_shared)
+        by_default = prefers_shared or (bool(planned.queue) and not declared.stream)
+        return is_placed_shared(self._catalog, planned.storage, subject, by_default=by_default)
 
-    def of_new_topic(self, wanted: pb.Resource) -> Iterator[Demand]:
+    def of_new_topic(
+        self, wanted: pb.Resource, *, prefers_shared: bool = False
+    ) -> Iterator[Demand]:
         catalog = self._catalog
         partitions = wanted.storage.partitions or 1
         yield from self._of_namespace(namespace_of(wanted.topic), partitions)
-        if self.is_shared(wanted.topic, wanted):
+        if self.is_shared(wanted.topic, wanted, prefers_shared=prefers_shared):
             yield Demand("shared topics", SHARED_TOPICS_MAX, catalog.shared.counters.topics)
             return
         factor = wanted.storage.replication_factor or default_factor(catalog)

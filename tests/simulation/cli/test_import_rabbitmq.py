@@ -208,6 +208,9 @@ async def test_a_dry_run_finds_conflicts_and_takes_more_queues_than_can_be_dedic
         totals, problems = await imported(client, capsys, {"queues": queues}, is_dry_run=True)
         assert problems == {"0": "It exists with a different length_max (1, not none)."}
         assert totals["created"] == TOPICS_MAX
+        streams = [{"name": f"log{one['name']}", "type": "stream"} for one in queues]
+        result = await imported(client, capsys, {"queues": streams}, is_dry_run=True)
+        assert result == ({"created": TOPICS_MAX + 1}, {})
 
 
 @with_amqp(nodes=1)
