@@ -42,8 +42,8 @@ from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.admin_pb2 import PLACEMENT_SHARED
 
 _GONE = frozenset({"SUBSCRIPTION_NOT_FOUND", "TOPIC_NOT_FOUND"})
-# A deletion without conditions waits this long for the queue's leaders, which outlasts an election.
 _BUFFER_COUNTS_MAX = 2  # The buffer is then given back, which always allows an exact count.
+# A deletion without conditions waits this long for the queue's leaders, which outlasts an election.
 _LAST_COUNT_TIMEOUT_S = 5.0
 
 Counting = PartitionOperation[CountQueueRequest, pb.QueueInfo]
@@ -193,7 +193,10 @@ class ReplicatedQueue:
         for _ in range(_BUFFER_COUNTS_MAX):
             if (source := self._services.sources.only_source(self.subscription_id)) is None:
                 break
+            was_leasing_ahead = not source.is_valid(BufferCount())
             buffer = await source.count_buffer()
+            if was_leasing_ahead and not buffer.session_id:
+                break  # The count would miss new leases if leasing ahead ended before the answer.
             info = await self._count_with(buffer, call)
             if info is None or source.is_valid(buffer):
                 return info
