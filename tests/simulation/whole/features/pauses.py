@@ -2,8 +2,9 @@
 
 Nothing arrives during a confirmed pause, no 2 s have more deliveries than the limit permits, and
 every confirmed message arrives in the end. Faults can delay a delivery on its way or cut a node off
-from the controller, so the first two rules are exact only without them. With faults, a message that
-was sent during a pause must stay if all nodes know of that, and the limit applies to the whole run.
+from the controller, so the first two rules are exact only without them. With faults, a pause counts
+only if all nodes know of it, and only for messages that were sent during it or arrive over AMQP,
+whose sockets have no faults. The limit then applies to the whole run.
 """
 
 import asyncio
@@ -20,6 +21,7 @@ from tests.simulation.whole.ordinary_day.links import Amqp
 _QUEUE = "throttled"
 _TRANSIT_S = 0.02  # from a node to its client
 _WINDOW_S = 2.0
+_BURST_S = 0.25  # An idle queue saves up the deliveries of this time, and one more.
 _DRAIN_S = 120
 
 
@@ -54,7 +56,7 @@ class _Incident:
         self._rate = random.choice([2, 10, 50])
         self._sent_at = {}
         self._confirmed = set()
-        self._arrivals = []  # the time and the value of each
+        self._arrivals = []  # the time and the value of each, and whether faults may delay it
         self._pauses = []  # from its confirmation until the earliest time at which it may end
 
     async def create(self):
@@ -107,8 +109,9 @@ class _Incident:
                 self._confirmed.update(v for v, one in pairs if not isinstance(one, Exception))
             await asyncio.sleep(0.15)
 
-    def _note(self, values):
-        self._arrivals += [(now(), value) for value in values]
+    def _note(self, values, *, is_amqp=False):
+        may_be_late = self._world.has_faults and not is_amqp
+        self._arrivals += [(now(), value, may_be_late) for value in values]
 
     async def stream(self):
         consumer = self._world.client.consumer(
@@ -137,7 +140,7 @@ class _Incident:
             await link.connect()
             await link.subscribe()
             while received := await link.receive():
-                self._note(one.body for one in received)
+                self._note([one.body for one in received], is_amqp=True)
                 await link.acknowledge([one.handle for one in received])
         finally:
             await link.close()
@@ -150,7 +153,7 @@ class _Incident:
             world.acted_on("pauses", _QUEUE)
         await self._alter(paused=False, rate_limit=0)
         give_up_at = now() + _DRAIN_S
-        while missing := self._confirmed - {value for _, value in self._arrivals}:
+        while missing := self._confirmed - {value for _, value, _ in self._arrivals}:
             if now() > give_up_at:
                 world.violations.append(("pause", f"{sorted(missing)} never arrived"))
                 break
@@ -159,21 +162,27 @@ class _Incident:
 
     def _check_pauses(self):
         for began_at, ended_at in self._pauses:
-            for at, value in self._arrivals:
-                is_certain = not self._world.has_faults or self._sent_at[value] > began_at
+            for at, value, may_be_late in self._arrivals:
+                is_certain = not may_be_late or self._sent_at[value] > began_at
                 if is_certain and began_at + _TRANSIT_S < at < ended_at:
                     text = f"{value} arrived at {at:.3f}, during the pause since {began_at:.3f}"
                     self._world.violations.append(("pause", text))
 
     def _check_rate(self):
         """The allowance has a second more than the interval, as 10% of 10 s are."""
-        times = [at for at, _ in self._arrivals]
+        times = [at for at, _, _ in self._arrivals]
         intervals = [(self._began_at, at) for at in times]
         if not self._world.has_faults:
             intervals += [(at, at + _WINDOW_S) for at in times]
         for since, until in intervals:
             count = bisect_right(times, until) - bisect_right(times, since)
-            if count > self._rate * (until - since + 1):
+            if count > self._rate * (until - since - self._forfeited_s(since, until) + 1):
                 text = f"{count} deliveries from {since:.3f} to {until:.3f} at {self._rate}/s"
                 self._world.violations.append(("rate limit", text))
                 return
+
+    def _forfeited_s(self, since, until):
+        """Returns the paused time within an interval that the queue may not make up for."""
+        saved_s = _BURST_S + 1 / self._rate
+        overlaps = (min(until, end) - max(since, start) for start, end in self._pauses)
+        return sum(max(0.0, overlap_s - saved_s) for overlap_s in overlaps)
