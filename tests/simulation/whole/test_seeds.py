@@ -68,6 +68,13 @@ def test_a_queue_obeys_its_pauses_and_its_rate_limit(seed):
     assert report.facts["queue paused"] > 0 or is_disturbed
 
 
+@pytest.mark.parametrize("seed", tiered(range(20), quick=0, longer=1))
+def test_a_jms_reply_reaches_only_its_requester_and_its_queue_ends(seed):
+    report = run_seed(seed, "jms_requests")
+    assert report.failure() == ""
+    assert report.facts["JMS reply received"] > 0
+
+
 @pytest.mark.parametrize("seed", tiered(range(40), quick=0, longer=1))
 def test_the_messages_of_a_deployment_end_where_its_configuration_permits(seed):
     report = run_seed(seed, "deployments")

@@ -7,7 +7,7 @@ from tests.simulation.openwire.client import JmsClient, Thrown
 from tests.simulation.whole.layout import VALUE_BYTES
 from tests.simulation.whole.ledger import now
 
-_FAILURES = (Thrown, ConnectionError)
+FAILURES = (Thrown, ConnectionError)
 _NAME, _TRANSACTION = "JMS", "JMS transaction"
 _PORTS_FROM = 30_000  # Other features identify their connections by lower numbers.
 
@@ -16,17 +16,14 @@ class _Disconnected(Exception):
     """The node closes a connection after it has refused a commit with acknowledgements."""
 
 
-async def _attach(world, random, client, **fields):
-    node = await world.some_node(random)
-    client.attach(node.openwire, ("10.0.0.1", _PORTS_FROM + random.randrange(_PORTS_FROM)))
-    await client.open(**fields)
-
-
 @asynccontextmanager
-async def _connected(world, random, **fields):
+async def connected(world, random, node=None):
+    """Provides a connection to `node`, or to any running one."""
     client = JmsClient(f"ID:{world.name('jms')}")
     try:
-        await _attach(world, random, client, **fields)
+        node = node or await world.some_node(random)
+        client.attach(node.openwire, ("10.0.0.1", _PORTS_FROM + random.randrange(_PORTS_FROM)))
+        await client.open()
         yield client
     finally:
         client.disconnect()
@@ -47,8 +44,8 @@ def _message(client, one, transaction=None):
 async def produce(world, random, route):
     if route.exchange:
         return
-    with world.tolerating(*_FAILURES):
-        async with _connected(world, random) as client:
+    with world.tolerating(*FAILURES):
+        async with connected(world, random) as client:
             if random.random() < 0.3:
                 for _ in world.rounds(random):
                     await _transact(world, random, client, route)
@@ -74,8 +71,8 @@ async def _enter_answer(world, message, answer):
 
 
 async def consume(world, random, queue):
-    with world.tolerating(*_FAILURES), suppress(_Disconnected):
-        async with _connected(world, random) as client:
+    with world.tolerating(*FAILURES), suppress(_Disconnected):
+        async with connected(world, random) as client:
             name, opened_at = world.name(_NAME), now()
             try:
                 consumer = await client.consume(c.WireQueue(queue.name), random.choice([1, 3, 20]))
