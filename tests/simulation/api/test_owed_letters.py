@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from node.delivery.dead_letters import mover
-from node.delivery.queue.scheduling import scheduler
+from node.delivery.queue.scheduling import room
 from node.partition.queues import queue as queue_module
 from node.partition.queues import requeuer
 from node.v1.provisioning_pb2 import PreviewCallsRequest
@@ -162,7 +162,7 @@ async def test_letters_for_a_missing_topic_can_be_discarded(cluster):
 @with_api(nodes=1)
 async def test_many_waiting_letters_share_rows_and_stop_nothing(cluster, *, monkeypatch, by_expiry):
     monkeypatch.setattr(queue_module, "DEAD_LETTERS_MAX", 2)
-    monkeypatch.setattr(scheduler, "DEAD_LETTERS_MAX", 2)
+    monkeypatch.setattr(room, "DEAD_LETTERS_MAX", 2)
     monkeypatch.setattr(requeuer, "SEPARATE_LETTER_ROWS_MAX", 2)
     failed = await declared(cluster, "failed")
     await bind(cluster, "amq.direct", "failed", key="b")

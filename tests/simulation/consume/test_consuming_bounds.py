@@ -182,7 +182,7 @@ async def test_a_record_too_large_for_two_consumers_is_told_to_each_once(
 def test_a_queue_full_of_retries_gives_no_others_and_keeps_quiet(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    for module in ("node.partition.queues.queue", "node.delivery.queue.scheduling.scheduler"):
+    for module in ("node.partition.queues.queue", "node.delivery.queue.scheduling.room"):
         monkeypatch.setattr(f"{module}.QUEUE_ROWS_MAX", 5)
 
     async def scenario(cluster: SimCluster) -> None:

@@ -17,9 +17,11 @@ from node.delivery.queue.scheduling import (
     key_order,
     lease_builder,
     open_rows,
+    room,
     scheduler,
     timetable,
 )
+from node.delivery.queue.scheduling.plan import UpdatePlan
 from node.partition.queues import queue
 
 
@@ -45,7 +47,7 @@ def _has_full_key_index(planner: scheduler.LeaseScheduler) -> bool:
 
 LIMITS = {
     "rows": Limit(
-        [(queue, "QUEUE_ROWS_MAX", 12), (scheduler, "QUEUE_ROWS_MAX", 12)],
+        [(queue, "QUEUE_ROWS_MAX", 12), (room, "QUEUE_ROWS_MAX", 12)],
         lambda planner: planner._queue.row_count >= 12,
         needs=("ttl", "priority", "retries"),
     ),
@@ -58,7 +60,7 @@ LIMITS = {
     "dead_letters": Limit(
         [
             (queue, "LETTER_ROWS_MAX", 1),
-            *((one, "DEAD_LETTERS_MAX", 1) for one in (scheduler, mover)),
+            *((one, "DEAD_LETTERS_MAX", 1) for one in (room, mover)),
         ],
         lambda planner: planner._queue.is_backpressured,
         needs=("dead_letters",),
@@ -69,12 +71,12 @@ LIMITS = {
             (budget, "ITERATION_NS", 150_000),
             (leader_link, "LARGE_BYTES", 0),
         ],
-        lambda planner: planner._reader.budget.is_exhausted and planner.plan.is_partial,
+        lambda planner: planner._reader.budget.is_exhausted and planner.plan.outcome.is_partial,
         needs=("filter",),
     ),
     "leases": Limit(
         [(lease_builder, "LEASES_MAX", 1), (attached, "_UNSENT_MAX", 2)],
-        lambda planner: bool(planner.plan.granted) and planner.plan.has_more_work,
+        lambda planner: bool(planner.plan.granted) and planner.plan.outcome.needs_update,
     ),
     "row_span": Limit(
         [
@@ -96,9 +98,7 @@ def scale_down(patch: pytest.MonkeyPatch, names: Iterable[str]) -> set[str]:
     limits, reached = {name: LIMITS[name] for name in names}, set[str]()
     schedule = scheduler.LeaseScheduler.schedule
 
-    def observed(
-        planner: scheduler.LeaseScheduler, *args: Any, **named: Any
-    ) -> scheduler.UpdatePlan:
+    def observed(planner: scheduler.LeaseScheduler, *args: Any, **named: Any) -> UpdatePlan:
         plan = schedule(planner, *args, **named)
         reached.update(name for name, limit in limits.items() if limit.is_reached(planner))
         return plan

@@ -93,7 +93,7 @@ class ScheduledQueue:
             )
         self.scheduler.update_ended()
         due_at_ms = self.scheduler.backlog.next_at_ms
-        self.has_more_work = plan.has_more_work or 0 < (due_at_ms or 0) <= self.now_ms
+        self.has_more_work = plan.outcome.needs_update or 0 < (due_at_ms or 0) <= self.now_ms
         leased = {
             offset: lease_id
             for lease_id in range(first_id, self.queue.next_id)

@@ -99,7 +99,7 @@ class TargetedQueue(ScheduledQueue):
                     self.lease_of[offset] = lease_id
                     leased.append((self.queue.sessions[lease.session].session_id, offset))
         self.has_more_work = bool(
-            plan.has_more_work or leased or self.scheduler.targeting.is_searching
+            plan.outcome.needs_update or leased or self.scheduler.targeting.is_searching
         )
         return leased
 

@@ -10,7 +10,7 @@ import pytest
 
 from cluster import features
 from node.base.work import budget
-from node.delivery.queue.scheduling import ready_bytes, scheduler, timetable
+from node.delivery.queue.scheduling import priorities, ready_bytes, room, timetable
 from node.delivery.queue.scheduling.backlog import BacklogIndex
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.consumers import ConsumerSelector
@@ -74,7 +74,7 @@ def costs(monkeypatch):
 
 
 async def test_order_and_expiry_hold_far_beyond_the_limit_of_rows(tmp_path, monkeypatch, costs):
-    monkeypatch.setattr(scheduler, "QUEUE_ROWS_MAX", 100)
+    monkeypatch.setattr(room, "QUEUE_ROWS_MAX", 100)
     q = declared(tmp_path, priority_max=2)
     records = await fill(q, 12_000)
     assert q.queue.row_count <= 12
@@ -108,7 +108,7 @@ async def test_a_fixed_ttl_with_slow_arrivals_over_days(tmp_path, costs):
 
 
 async def test_the_rows_of_an_earlier_version_are_merged(tmp_path, monkeypatch):
-    monkeypatch.setattr(scheduler, "QUEUE_ROWS_MAX", 2_000)
+    monkeypatch.setattr(room, "QUEUE_ROWS_MAX", 2_000)
     monkeypatch.setattr(budget, "STAGE_NS", 20_000)
     q = declared(tmp_path, OLD_VERSION, priority_max=2)
     with a_row_for_each_expiry():
@@ -221,7 +221,7 @@ async def test_exactly_the_unexpired_records_wait_and_count(tmp_path, monkeypatc
 
 
 async def test_random_delays_keep_order_and_expiry_beyond_the_limit_of_rows(tmp_path, monkeypatch):
-    monkeypatch.setattr(scheduler, "QUEUE_ROWS_MAX", 100)
+    monkeypatch.setattr(room, "QUEUE_ROWS_MAX", 100)
     random = Random(0)
     q = declared(tmp_path, priority_max=2)
     records = {}
@@ -253,7 +253,7 @@ async def test_the_first_delivery_of_a_new_leader_does_not_follow_the_backlog(
 ):
     monkeypatch.setattr(budget, "STAGE_NS", 100_000)
     monkeypatch.setattr(ready_bytes, "AWAITED_SLICES_MAX", 2)
-    monkeypatch.setattr(scheduler, "UNCLASSIFIED_RECORDS_MAX", 1_000)
+    monkeypatch.setattr(priorities, "UNCLASSIFIED_RECORDS_MAX", 1_000)
     failover_costs = []
     for batches in (40, 400):
         q = declared(tmp_path / str(batches), **rules)

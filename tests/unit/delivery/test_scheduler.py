@@ -163,7 +163,7 @@ async def test_due_records_enter_the_key_index_only_up_to_its_limit(
 async def test_expiry_resumes_when_dead_letters_have_been_moved(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.delivery.queue.scheduling.scheduler.DEAD_LETTERS_MAX", 2)
+    monkeypatch.setattr("node.delivery.queue.scheduling.room.DEAD_LETTERS_MAX", 2)
     q = ScheduledQueue(tmp_path, dead_letter_expired=True)
     q.produce(Record(ttl_ms=1_000 * n, priority=n) for n in (1, 2, 3))
     await q.drain(0)

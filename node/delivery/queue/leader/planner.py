@@ -31,8 +31,8 @@ from node.delivery.queue.leader.supply import PRIORITY_WAIT_MS, SupplyReporter
 from node.delivery.queue.scheduling.classification import examines_records
 from node.delivery.queue.scheduling.consumers import ConsumerSelector, Supply
 from node.delivery.queue.scheduling.lease_ahead import TICK_S
+from node.delivery.queue.scheduling.plan import UpdatePlan
 from node.delivery.queue.scheduling.requeues import Requeues
-from node.delivery.queue.scheduling.scheduler import UpdatePlan
 from node.log.partition_growth.order import QueueHold
 from node.log.produce.overflow import Overflow
 from node.partition.commands import ADDRESSED, Append, Stamp
@@ -111,7 +111,7 @@ class LeasePlanner(LeaderPart):
         holds_groups = has_groups and self._hold.poll()
         is_ordered = settings.ordered_by_key or settings.single_active_consumer
         self._scheduler.hold(groups=holds_groups, records=is_ordered and self._hold.poll())
-        return self._scheduler.is_held
+        return self._scheduler.capacity.is_held
 
     async def refresh_hold(self) -> None:
         """Ends a hold that is no longer due, for a caller that does not wait for records."""
@@ -160,7 +160,7 @@ class LeasePlanner(LeaderPart):
             self.update_hold()
         settings = self._settings()
         selector = self._consumers.begin_entry(index, single_active=settings.single_active_consumer)
-        if self._gate.is_active or self._scheduler.allowance is not None:
+        if self._gate.is_active or self._scheduler.capacity.allowance is not None:
             self._consult_gate()
         grants = self._scheduler.grant_appended(selector, append, settings, index=index)
         if self._gate.is_active:
@@ -208,7 +208,7 @@ class LeasePlanner(LeaderPart):
         """Adds leases, classifications and removals. `requeues` means that the update may return
         records to the queue."""
         self._update_settings = settings
-        if self._gate.is_active or self._scheduler.allowance is not None:
+        if self._gate.is_active or self._scheduler.capacity.allowance is not None:
             self._consult_gate()
         reserves = self._reserves.to_fill()
         self.update_hold()
@@ -245,7 +245,7 @@ class LeasePlanner(LeaderPart):
         else:
             self._needed.start(plan.miss)
         self._fetch_wanted()
-        if plan.has_more_work:
+        if plan.outcome.needs_update:
             self._wake()
         if self._scheduler.recalls.take():
             self._recall_ahead(settings)
@@ -256,10 +256,10 @@ class LeasePlanner(LeaderPart):
 
     def _consult_gate(self) -> None:
         """Tells the scheduler how much the next entry may lease."""
-        if self._scheduler.allowance is None:
+        if self._scheduler.capacity.allowance is None:
             self._reserves.give_back_all()  # The pause or the limit is new.
-        self._scheduler.allowance = self._gate.allowance()
-        self._scheduler.is_closed = self._gate.is_closed
+        self._scheduler.capacity.allowance = self._gate.allowance()
+        self._scheduler.capacity.is_closed = self._gate.is_closed
 
     def _settle_with_gate(self, plan: UpdatePlan) -> None:
         """Spends the tokens of a plan, and asks for more or returns the rest."""
@@ -268,7 +268,7 @@ class LeasePlanner(LeaderPart):
         gate.spend(leased)
         if plan.lacks_allowance:
             gate.request(self._demand())
-        elif not plan.has_more_work:
+        elif not plan.outcome.needs_update:
             gate.return_unused()
         if leased and gate.is_throttling:
             self._supply.repeat_report()
@@ -290,7 +290,7 @@ class LeasePlanner(LeaderPart):
             self._scheduler.requeue_grace.add(records, now.wall_time_ms)
 
     def _fetch_wanted(self) -> None:
-        if (miss := self._scheduler.take_wanted()) is not None:
+        if (miss := self._scheduler.fetch.take()) is not None:
             self._wanted.start(miss)
 
     def _new_pulls(self, settings: QueueSettings) -> AbstractContextManager[None]:

@@ -93,7 +93,6 @@ class LengthLimit:
         self._queue = queue
         self._reader = reader
         self._bytes = ReadyBytes(queue, reader, is_local=is_local)
-        self.local: LengthLimit | None = None  # It stands in while the remote store is down.
         self._unstable = UnstableBytes(reader)
         self._admitted: deque[_Admitted] = deque()  # appends that are not applied yet
         self._searches: dict[tuple[int, int], _Search] = {}  # by a batch's size and checksum

@@ -13,6 +13,7 @@ from node.base.records.compression import COMPRESSED
 from node.base.records.ingest import ADAPTED_PRIORITY_MAX, FEATURES
 from node.delivery.queue.scheduling.delay import wall_times_ms
 from node.delivery.queue.scheduling.expiry import declared_expiries_ms
+from node.delivery.queue.targeting.group_keys import GroupKeys
 from node.partition.commands import ADDRESSED, Append
 from node.store.metadata.topics.subscription_settings import QueueSettings
 from node.v1.command_pb2 import Columns
@@ -66,9 +67,13 @@ def _may_have_tenants(append: Append, settings: QueueSettings) -> bool:
     return bool(append.features & COMPRESSED) or name in bytes(append.batch)
 
 
-def terms_of(append: Append, priority: int, settings: QueueSettings) -> LeaseTerms | None:
+def terms_of(
+    append: Append, priority: int, settings: QueueSettings, groups: GroupKeys
+) -> LeaseTerms | None:
     """Returns the terms of a stamped batch whose records have this priority. Returns None unless
-    they are all due, unexpired and alike."""
+    they are all due, unexpired and alike, and belong to no transaction or message group."""
+    if append.transaction is not None or groups.may_be_in(append):
+        return None
     if append.features & (FEATURES["delay"] | ADDRESSED):
         return None
     if settings.tenant_header and _may_have_tenants(append, settings):
