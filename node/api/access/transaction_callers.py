@@ -33,13 +33,13 @@ def named_caller(namespace: str, transactional_id: str, context: RequestContext)
     right = id_right(Action.PRODUCE, key)
     if context.is_denied(right):
         raise missing_right(context, right)
-    return Caller(key, _owner_name(context), context.has(right))
+    return Caller(key, owner_name(context), context.has(right))
 
 
 def session_caller(session: str, context: RequestContext) -> Caller:
     """Identifies a caller that has a session instead of a transactional id. The key depends on the
     principal, so nobody can use another principal's session."""
-    return Caller(session_key(_owner_name(context), session), _owner_name(context))
+    return Caller(session_key(owner_name(context), session), owner_name(context))
 
 
 def namespace_rule(request: OpenTransactionalProducerRequest, context: RequestContext) -> tuple[()]:
@@ -79,5 +79,6 @@ def id_right(action: Action, key: str) -> Permission:
     return Permission(action, transactional_id=key.removeprefix(f"{DEFAULT_NAMESPACE}/"))
 
 
-def _owner_name(context: RequestContext) -> str:
+def owner_name(context: RequestContext) -> str:
+    """Returns the name under which coordinators record the owner of a transaction."""
     return "" if context.principal is ANONYMOUS else context.principal.name

@@ -8,10 +8,10 @@ which is a name that the caller chooses.
 from __future__ import annotations
 
 import asyncio
-import itertools
 from collections.abc import Awaitable, Callable, Container, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
+from typing import TypeVar
 
 from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.exchange_rights import may_describe
@@ -23,6 +23,7 @@ from node.api.access.transaction_callers import (
     may_on_row,
     named_caller,
     namespace_rule,
+    owner_name,
     session_caller,
 )
 from node.api.auth.namespace_usage import NamespaceUsage
@@ -41,6 +42,7 @@ from node.base.rpc.errors import RequestRefused, bad_request, check_within
 from node.delivery.queue.receipts import subscription_of
 from node.delivery.queue.session.settlement_plan import SETTLEMENTS_MAX
 from node.delivery.service import ConsumeService
+from node.messaging.transactions.buffered import CommitTerms
 from node.messaging.transactions.inspection import Found
 from node.messaging.transactions.service import TransactionService
 from node.messaging.transactions.steps import (
@@ -56,6 +58,8 @@ from quorumq.v1.messaging_pb2 import AckRequest
 
 __all__ = ["TIMEOUT_MS_MAX", "ProducerEpoch", "TransactionApi"]
 
+T = TypeVar("T")
+
 STEP_ITEMS_MAX = 20_000
 SESSION_BYTES_MAX = 64
 
@@ -63,8 +67,6 @@ SESSION_BYTES_MAX = 64
 _Target = pb.DescribeTransactionRequest | pb.AbortTransactionRequest
 
 _CHECKED_AT_ONCE = 250  # A message with a reply address has to be parsed.
-# Further commits spread over all coordinators, each of which limits its unfinished transactions.
-_OWN_COORDINATOR_COMMITS_MAX = 256
 
 
 @dataclass(eq=False, repr=False)
@@ -82,9 +84,6 @@ class TransactionApi:
 
     def __post_init__(self) -> None:
         self._inspector = self._service.inspector
-        # These are the idle sessions of buffered transactions, each with its last number.
-        self._idle_sessions: list[tuple[str, int]] = []
-        self._running_commits = 0
         self.fenced = FencedTransactionApi(
             self._service.router, self._service.coordinators, self._admission
         )
@@ -165,7 +164,7 @@ class TransactionApi:
 
     def new_creating_session(self) -> str:
         """Returns a session for one transaction, whose outcome pending schedules can await."""
-        return CREATING_PREFIX + self._new_session()
+        return CREATING_PREFIX + self._service.buffered.new_session()
 
     async def commit_planned(
         self, planned: Sequence[PlannedBatch], acks: Sequence[AckRequest], context: RequestContext
@@ -180,74 +179,38 @@ class TransactionApi:
         messages: Sequence[RoutedMessage],
         planned: Sequence[PlannedBatch],
         acks: Sequence[AckRequest],
-        own_session: str = "",
+        session: str = "",
     ) -> None:
-        """Runs a whole transaction as one step, and retries it until the deadline."""
+        """Commits a whole transaction, and retries until the deadline while nothing is written."""
         context = ticket.context
-        step = pb.TransactRequest(
-            acks=acks, end=pb.TRANSACTION_END_COMMIT, timeout_ms=int(2_000 * PATIENCE_S)
-        )
+        step = pb.TransactRequest(acks=acks)
         await self._authorize(ticket, step)
-        if self._idle_sessions and not own_session:
-            session, number = self._idle_sessions.pop()
-        else:
-            session = own_session or self._new_session()
-            number = 0
-        if not own_session:
-            session = self._placed(session, context)
-        step.session = session
-        step.number = number + 1
         deadline = Deadline(PATIENCE_S) if context.deadline is None else Deadline.of(context)
-        caller = session_caller(step.session, context)
-        transact = partial(self._service.steps.transact, may_name=partial(may_describe, context))
-        user = context.restricted_user
-        attempts = itertools.count()
+        terms = CommitTerms(owner_name(context), deadline, int(2_000 * PATIENCE_S), session)
+        may_name = partial(may_describe, context)
 
-        def run() -> Awaitable[pb.TransactResponse]:
-            is_first = not next(attempts)
-            return transact(
-                caller, step, messages, deadline, planned=planned, is_first_attempt=is_first
+        async def run() -> None:
+            work = await self._service.steps.accept(
+                step, messages, deadline, drops_deleted=False, may_name=may_name, planned=planned
             )
+            await self._service.buffered.commit(work, terms)
 
+        user = context.restricted_user
         attempt = partial(self._charged, user, step, messages, run) if user else run
-        self._running_commits += 1
-        try:
-            response = await commit_with_retries(attempt, deadline, QUICK_RETRY_S)
-        finally:
-            self._running_commits -= 1
-        # A session can be reused once its commit has reached all partitions.
-        if response.state == pb.TRANSACTION_STATE_COMMITTED and not own_session:
-            self._idle_sessions.append((session, step.number))
+        await commit_with_retries(attempt, deadline, QUICK_RETRY_S)
 
     async def _charged(
         self,
         user: str,
         step: pb.TransactRequest,
         messages: Sequence[RoutedMessage],
-        run: Callable[[], Awaitable[pb.TransactResponse]],
-    ) -> pb.TransactResponse:
+        run: Callable[[], Awaitable[T]],
+    ) -> T:
         """Runs a step within the user's share of in-flight bytes, if the step has any records."""
         size = sum(records.ByteSize() for records in step.records)
         size += sum(len(data) * len(route.topic_ids) for route, data, _ in messages)
         with self._routing.inflight_shares.taken(user if size else "", size):
             return await run()
-
-    def _placed(self, session: str, context: RequestContext) -> str:
-        """Returns the session, or a variant of it that belongs to this node's own coordinator.
-
-        Variants differ in their last two digits. New sessions would each leave a row behind.
-        """
-        stem = session[:-2]
-        if self._running_commits >= _OWN_COORDINATOR_COMMITS_MAX:
-            return stem + stem[:2]  # These digits are random, and so is the coordinator.
-        variants = (f"{stem}{ending:02x}" for ending in range(256))
-        chosen = self._service.coordinators.choose_session(
-            itertools.chain([session], variants), lambda one: session_caller(one, context).key
-        )
-        return chosen or session
-
-    def _new_session(self) -> str:
-        return f"{self._service.random.randrange(0, 1 << 128):032x}"
 
     async def _authorize(self, ticket: Ticket, step: pb.TransactRequest) -> None:
         context = ticket.context

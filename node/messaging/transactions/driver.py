@@ -40,6 +40,7 @@ from node.store.metadata.objects.schedule_sessions import (
     serves_schedule,
 )
 from node.store.metadata.partition_router import PartitionRouter, propose
+from node.store.replica import codec
 from node.store.replica.local import LocalReplica
 from node.v1 import transactions_pb2 as own
 from quorumq.v1.errors_pb2 import REASON_NO_LEADER
@@ -107,26 +108,54 @@ class CoordinatorDriver:
         self.tasks.start(self._run(), name="transaction coordinators")
 
     def is_changing(self, key: str) -> bool:
-        """Returns whether a command for this row has been proposed but not applied."""
+        """Returns whether a command for this row has been proposed or deferred, but not applied."""
         return key in self._proposing
 
     async def propose(
         self, local: LocalReplica, command: own.CoordinatorCommand
     ) -> own.CoordinatorReply:
         """Logs a command and returns its reply. Raises the errors of `partition_router.propose`."""
-        self._proposing[command.key] += 1
-        try:
-            reply = await propose(
-                local, Coordinate(local.store.stamp(), command.SerializeToString())
-            )
-        finally:
-            self._proposing[command.key] -= 1
-            if not self._proposing[command.key]:
-                del self._proposing[command.key]
+        with self._changing(command.key):
+            reply = await propose(local, _stamped(local, command))
         assert isinstance(reply, Coordinated), f"{reply}"
         assert isinstance(reply.result, own.CoordinatorReply), f"{reply}"
         self._update_counters(local)
         return reply.result
+
+    @contextmanager
+    def _changing(self, key: str) -> Iterator[None]:
+        self._proposing[key] += 1
+        try:
+            yield
+        finally:
+            self._proposing[key] -= 1
+            if not self._proposing[key]:
+                del self._proposing[key]
+
+    async def _propose_deferred(self, local: LocalReplica, command: own.CoordinatorCommand) -> None:
+        """Logs a command when the node has to flush anyway, and at the latest ahead of the
+        coordinator's next command or read. If it is lost, it is due again at a later tick."""
+        ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+        def end(proposal: asyncio.Future[object] | None = None) -> None:
+            if proposal is not None:
+                proposal.exception()  # Retrieving it prevents asyncio's warning.
+            if not ended.done():
+                ended.set_result(None)
+
+        def propose_now() -> None:
+            if ended.done() or self.router.led_here(local.group_id) is not local:
+                end()
+                return
+            data = codec.encode(_stamped(local, command))
+            try:
+                local.group.propose(data, expected_term=local.group.term).add_done_callback(end)
+            except RaftRefused:
+                end()
+
+        with self._changing(command.key):
+            local.raft.defer(propose_now, ended)
+            await ended
 
     def _update_counters(self, local: LocalReplica) -> None:
         """Only the leader counts, so that sums over the nodes are right."""
@@ -163,13 +192,14 @@ class CoordinatorDriver:
             is_committed = await self._tell_participants(local, key, transaction)
             if is_committed is None:
                 return
-            # Waiters continue after the proposal below, so their next commands follow it in the
-            # log. They need not wait for it, unless only the participant knew the outcome.
-            if not transaction.is_delegated:
-                ended.set_result(True)
             finish = own.FinishTransaction(number=transaction.number, is_committed=is_committed)
-            with suppress(*_LEADERSHIP_ERRORS):
-                await self.propose(local, own.CoordinatorCommand(key=key, finish=finish))
+            command = own.CoordinatorCommand(key=key, finish=finish)
+            if transaction.is_delegated:  # Waiters learn the outcome from the row.
+                with suppress(*_LEADERSHIP_ERRORS):
+                    await self.propose(local, command)
+            else:
+                ended.set_result(True)  # The waiters' next commands follow this one in the log.
+                await self._propose_deferred(local, command)
         finally:
             del self._endings[key, transaction.number]
             if not ended.done():
@@ -299,3 +329,7 @@ class CoordinatorDriver:
         with suppress(*_LEADERSHIP_ERRORS):
             await self.propose(local, command)
             self.ending(local, command.key)
+
+
+def _stamped(local: LocalReplica, command: own.CoordinatorCommand) -> Coordinate:
+    return Coordinate(local.store.stamp(), command.SerializeToString())

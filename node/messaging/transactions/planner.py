@@ -28,7 +28,12 @@ from node.messaging.routing.refusals import MayName, explained
 from node.messaging.routing.router import Route
 from node.messaging.routing.slices import COPY_OVERHEAD_BYTES
 from node.messaging.routing.submission import RoutedMessage, deleted_while_cut_off
-from node.messaging.transactions.work import PlannedBatch, StepWork
+from node.messaging.transactions.work import (
+    BATCH_BYTES_MAX,
+    BATCH_RECORDS_MAX,
+    PlannedBatch,
+    StepWork,
+)
 from node.partition.coordinator.rows import TRANSACTION_BYTES_MAX
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter
@@ -39,8 +44,6 @@ from quorumq.v1 import messaging_pb2 as messaging
 from quorumq.v1 import transactions_pb2 as pb
 
 _EXPANDED_BYTES_MAX = 256 << 20
-_BATCH_RECORDS_MAX = 1_000
-_BATCH_BYTES_MAX = 1 << 20
 
 _Refusals = dict[int, list[tuple[Topic, RequestRefused]]]  # by the index of the message
 # (index of the message, record), by topic id and by the partition that a route names
@@ -228,7 +231,9 @@ class StepPlanner:
                 batch = shared.get(records) or shared.setdefault(records, batch_of(records))
                 if (batch, topic.settings) in valid or await _refusal(topic, batch) is None:
                     valid.add((batch, topic.settings))
-                    await work.split(topic, batch, is_copy=is_copy, partition=partition)
+                    await work.split(
+                        topic, batch, is_copy=is_copy, partition=partition, records=records
+                    )
                 else:
                     for index, record in batch_copies:
                         single = batch_of([record])
@@ -276,7 +281,7 @@ def _split_into_batches(
     size = 0
     for index, (_, record) in enumerate(copies):
         size += len(record) + RECORD_OVERHEAD_BYTES
-        is_full = size > min(bytes_max, _BATCH_BYTES_MAX) or index - first == _BATCH_RECORDS_MAX
+        is_full = size > min(bytes_max, BATCH_BYTES_MAX) or index - first == BATCH_RECORDS_MAX
         if is_full and index > first:
             yield copies[first:index]
             first = index

@@ -10,6 +10,7 @@ from node.log.read.positions import PositionService
 from node.messaging.queues.refused_copies import RefusedCopies
 from node.messaging.queues.transient.prepared import PreparedCopies
 from node.messaging.routing.copies import CopySender
+from node.messaging.transactions.buffered import BufferedCommits
 from node.messaging.transactions.coordinators import Coordinators
 from node.messaging.transactions.driver import CoordinatorDriver, RunningAttempts
 from node.messaging.transactions.holds import CommitHolds
@@ -43,7 +44,7 @@ class TransactionService:
         counters: NodeCounters,
         tasks: TaskGroup,
     ) -> None:
-        self.random = random = cluster.platform.random
+        random = cluster.platform.random
         access = CatalogAccess(cluster.controller, router.catalog)
         participants = Participants(router)
         attempts = RunningAttempts(cluster)
@@ -58,11 +59,12 @@ class TransactionService:
         self.coordinators = coordinators
         self.inspector = TransactionInspector(router, coordinators)
         self.holds = CommitHolds(coordinators, self.inspector, access)
+        single_entry = SingleEntryCommits(cluster, produce.node, participants)
         self.steps = StepRunner(
             router,
             coordinators,
             participants,
-            SingleEntryCommits(cluster, produce.node, participants),
+            single_entry,
             attempts,
             unroutable=copies.statistics.unroutable,
             planner=StepPlanner(router, access, positions, refused, random, copies),
@@ -71,5 +73,8 @@ class TransactionService:
             transient=TransientCopies(coordinators, copies, prepared, tasks),
             counters=counters,
             tasks=tasks,
+        )
+        self.buffered = BufferedCommits(
+            self.steps, single_entry, coordinators, counters, random, tasks
         )
         tasks.start(OrphanSweeper(router, self.inspector, participants).run(), name="orphans")

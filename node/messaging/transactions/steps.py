@@ -5,7 +5,7 @@ A *step* is one Transact request, and its *participants* are the partitions that
 The coordinator logs a step's participants and lets one attempt run it. That attempt writes to the
 participants in parallel, and reports the result. If one log entry holds the whole transaction, the
 commit is *delegated* to that entry, and the coordinator learns the outcome afterwards. If nobody
-will ask for the outcome, the coordinator is left out (single_entry.py).
+will ask for the outcome, the coordinator is left out (buffered.py).
 
 Queues in a node's memory are not participants. Their *transient* copies are prepared before the
 writes, and released when the outcome is known (transient_copies.py).
@@ -19,6 +19,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from typing import TypeVar
 
 from cluster.tasks import TaskGroup
 from node.base.background.timing import QUICK_RETRY_S, retry, wait_at_most
@@ -48,6 +49,8 @@ from node.store.metadata.partition_router import PartitionRouter
 from node.v1 import transactions_pb2 as own
 from quorumq.v1 import errors_pb2 as errors
 from quorumq.v1 import transactions_pb2 as pb
+
+T = TypeVar("T")
 
 TIMEOUT_MS = 60_000
 TIMEOUT_MS_MIN = 1_000
@@ -103,47 +106,93 @@ class StepRunner:
         drops_deleted: bool = False,
         may_name: MayName = name_none,
         planned: Sequence[PlannedBatch] = (),
-        is_first_attempt: bool = False,
     ) -> pb.TransactResponse:
         """Runs a valid and authorized step; `StepPlanner.plan` explains the arguments. Raises
-        RequestRefused as Transact describes.
-
-        With `is_first_attempt`, the step may commit without the coordinator's knowledge. The caller
-        may then repeat it only after a retriable error.
-        """
-        command = self.coordinators.command(caller)
-        command.client.number = step.number
-        if step.HasField("producer"):
-            command.client.producer.producer_id = step.producer.producer_id
-            command.client.producer.epoch = step.producer.epoch
+        RequestRefused as Transact describes."""
+        command = self._command(caller, step)
         if step.end == pb.TRANSACTION_END_ABORT:
             command.abort.message = "its client aborted it"
             return _response((await self.coordinators.ask(command, deadline)).transaction)
+        work = await self.accept(
+            step,
+            messages,
+            deadline,
+            drops_deleted=drops_deleted,
+            may_name=may_name,
+            planned=planned,
+        )
+        self._describe_step(command, step, work, fits_entry=self.single_entry.fits(work))
+        task = self.tasks.start(self._run(command, work, deadline), name="transaction step")
+        return _response(await self.result_of(task, work, deadline, retriable=True))
+
+    async def accept(
+        self,
+        step: pb.TransactRequest,
+        messages: Sequence[RoutedMessage],
+        deadline: Deadline,
+        *,
+        drops_deleted: bool,
+        may_name: MayName,
+        planned: Sequence[PlannedBatch],
+    ) -> StepWork:
+        """Plans and admits a step, whose task the caller must pass to `result_of` at once."""
         work = await self.planner.plan(
             step, messages, deadline, drops_deleted=drops_deleted, may_name=may_name
         )
         for batch in planned:
             work.add(batch)
-        fits_entry = self.single_entry.fits(work)
-        self._describe_step(command, step, work, fits_entry=fits_entry)
-        self._admit(work)
+        self.admit(work)
         self._count_routed(messages)
-        # The nodes of transient queues may have to ask the coordinator for the outcome.
-        needs_coordinator = bool(work.transient) or not command.begin_step.is_delegated
-        is_alone = is_first_attempt and fits_entry and not needs_coordinator
-        run = self._run_alone if is_alone else self._run
-        task = self.tasks.start(run(command, work, deadline), name="transaction step")
+        return work
+
+    async def result_of(
+        self,
+        task: asyncio.Task[T | errors.Error],
+        work: StepWork,
+        deadline: Deadline,
+        *,
+        retriable: bool,
+    ) -> T:
+        """Counts the work as running until its task ends, and returns the result or raises the
+        error. After the deadline it raises OUTCOME_UNKNOWN, which may be `retriable`."""
         size = work.held_bytes
         self._budget.take(size)
         task.add_done_callback(lambda _task: self._budget.give(size))
         await asyncio.wait([task], timeout=deadline.left_s() + 0.005)
         if not task.done() or task.cancelled():
-            text = "the step is not complete yet"
-            raise RequestRefused("OUTCOME_UNKNOWN", text, retriable=not is_alone)
+            raise RequestRefused(
+                "OUTCOME_UNKNOWN", "the step is not complete yet", retriable=retriable
+            )
         result = task.result()
         if isinstance(result, errors.Error):
             raise RequestRefused.from_error(result)
+        return result
+
+    async def attempt(
+        self,
+        caller: Caller,
+        step: pb.TransactRequest,
+        work: StepWork,
+        deadline: Deadline,
+        *,
+        fits_entry: bool,
+    ) -> pb.TransactResponse:
+        """Works like `transact` for accepted work, in the caller's own task."""
+        command = self._command(caller, step)
+        self._describe_step(command, step, work, fits_entry=fits_entry)
+        result = await self._run(command, work, deadline)
+        if isinstance(result, errors.Error):
+            raise RequestRefused.from_error(result)
         return _response(result)
+
+    def _command(self, caller: Caller, step: pb.TransactRequest) -> own.CoordinatorCommand:
+        """Returns a command of a new attempt, which names the step's transaction."""
+        command = self.coordinators.command(caller)
+        command.client.number = step.number
+        if step.HasField("producer"):
+            command.client.producer.producer_id = step.producer.producer_id
+            command.client.producer.epoch = step.producer.epoch
+        return command
 
     def _describe_step(
         self,
@@ -178,7 +227,8 @@ class StepRunner:
         self._is_stopping = True
         await wait_at_most(within_s, self._budget.empty())
 
-    def _admit(self, work: StepWork) -> None:
+    def admit(self, work: StepWork) -> None:
+        """Raises RequestRefused unless the node can run the work now."""
         if self._is_stopping:
             raise draining()
         if not self._budget.fits(work.held_bytes):
@@ -194,19 +244,6 @@ class StepRunner:
                 not route.transient_queues
             ):  # A message for an exclusive queue counts when it is sent.
                 self.counters.routed_messages += 1
-
-    async def _run_alone(
-        self, command: own.CoordinatorCommand, work: StepWork, deadline: Deadline
-    ) -> own.CoordinatedTransaction | errors.Error:
-        """Commits with one entry, and turns to the coordinator only if that is refused."""
-        try:
-            if await self.single_entry.commit_alone(work, deadline):
-                return own.CoordinatedTransaction(state=rows.COMMITTED)
-        except Exception as error:  # A repeat could commit the transaction a second time.
-            message = refused_of(error).error.message
-            return RequestRefused("OUTCOME_UNKNOWN", message, retriable=False).error
-        command.begin_step.is_delegated = work.is_one_command
-        return await self._run(command, work, deadline)
 
     async def _run(
         self, command: own.CoordinatorCommand, work: StepWork, deadline: Deadline
@@ -393,8 +430,8 @@ def _result(
 
 
 async def commit_with_retries(
-    attempt: Callable[[], Awaitable[pb.TransactResponse]], deadline: Deadline, pause_s: float
-) -> pb.TransactResponse:
+    attempt: Callable[[], Awaitable[T]], deadline: Deadline, pause_s: float
+) -> T:
     """Repeats a step that holds a whole transaction. Raises RequestRefused, with OUTCOME_UNKNOWN
     if any attempt may have committed."""
     is_in_doubt = False

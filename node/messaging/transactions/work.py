@@ -23,6 +23,8 @@ from node.store.metadata.topics.key_hashes import partitioner_of
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.topic_settings import settings_of
 
+BATCH_RECORDS_MAX = 1_000
+BATCH_BYTES_MAX = 1 << 20
 _RANGES_PER_COMMAND = 20_000  # A range is a range of acknowledged offsets.
 # These express the cost of records, and of a further request, as that of ranges.
 _RECORDS_PER_RANGE = 4
@@ -40,6 +42,7 @@ class PlannedBatch(NamedTuple):
     # Replaces the ordinary append. It gets the batch's number, and whether to commit.
     write: Callable[[TransactionRef, int, Deadline, bool], Awaitable[None]] | None = None
     follows_inputs: bool = False  # It is written only after all inputs of the step are accepted.
+    records: tuple[bytes, ...] = ()  # They are known if `data` is just the `batch_of` them.
 
     @property
     def partition_epoch(self) -> int:
@@ -94,6 +97,7 @@ class StepWork:
         self.transient: list[RoutedMessage] = []
         self.size = 0
         self.held_bytes = 0  # Copies that share a batch count once.
+        self.has_inputs_last = False  # They are prepared only after all batches are stored.
         self._held_ids: set[int] = set()  # the `id` of each batch in `held_bytes`
         self._random = random
         self._keyless: dict[int, int] = {}  # the partition of records without a key, by topic
@@ -117,14 +121,13 @@ class StepWork:
         *,
         is_copy: bool = False,
         partition: int | None = None,
+        records: tuple[bytes, ...] = (),
     ) -> None:
         """Adds a batch whose records go to the partitions of their keys, unless one is given.
         Raises BatchRefused."""
-        if partition is not None:
-            self.add(PlannedBatch(topic, partition, data, is_keyed=False, is_copy=is_copy))
-            return
-        if topic.partitions == 1:
-            self.add(PlannedBatch(topic, 0, data, is_keyed=True, is_copy=is_copy))
+        if partition is not None or topic.partitions == 1:
+            is_keyed = partition is None
+            self.add(PlannedBatch(topic, partition or 0, data, is_keyed, is_copy, records=records))
             return
         if topic.number not in self._keyless:
             self._keyless[topic.number] = self._random.randrange(0, topic.partitions)
@@ -141,14 +144,14 @@ class StepWork:
             )
 
     def phases(self) -> list[dict[int, PartitionWork]]:
-        """Returns the work as one phase, or as two if the inputs must precede the batches."""
+        """Returns a copy of the work as one phase, or as two if the inputs come first or last."""
         parts = self.partitions.items()
-        if not any(batch.follows_inputs for _, work in parts for batch in work.batches):
-            return [self.partitions]
-        return [
-            {group_id: replace(work, batches=[]) for group_id, work in parts},
-            {group_id: PartitionWork(work.batches) for group_id, work in parts},
-        ]
+        inputs_are_first = any(batch.follows_inputs for _, work in parts for batch in work.batches)
+        if not (inputs_are_first or self.has_inputs_last):
+            return [{group_id: replace(work, batches=work.batches[:]) for group_id, work in parts}]
+        inputs = {group_id: replace(work, batches=[]) for group_id, work in parts}
+        batches = {group_id: PartitionWork(work.batches[:]) for group_id, work in parts}
+        return [inputs, batches] if inputs_are_first else [batches, inputs]
 
     @property
     def input_groups(self) -> list[int]:

@@ -81,7 +81,7 @@ async def test_commits_share_a_coordinator_unless_they_are_many(cluster, *, is_c
     await asyncio.sleep(5)
     before = set(_coordinators_with_rows(cluster))
     limit = 2 if is_crowded else len(channels)
-    with patch("node.api.transactions.calls._OWN_COORDINATOR_COMMITS_MAX", limit):
+    with patch("node.messaging.transactions.buffered._OWN_COORDINATOR_COMMITS_MAX", limit):
         await asyncio.gather(*map(commit, range(len(channels))))
     added = set(_coordinators_with_rows(cluster)) - before
     assert (len(added) > 1) == is_crowded

@@ -3,6 +3,7 @@
 Each pattern takes a Scene, and waits for the commit.
 """
 
+import asyncio
 from functools import partial
 from itertools import count
 from unittest.mock import patch
@@ -60,6 +61,28 @@ async def amqp_commit(scene, *, acknowledges, outputs, groups=1):
             channel.publish("out", b"result")
         with scene.waiting():
             await channel.call(amqp.TxCommit())
+
+    if groups > 1:
+        await operation()
+        await _lead_coordinators_here(scene)
+    await scene.repeat(operation)
+
+
+async def simultaneous_commits(scene, *, groups):
+    """Eight workers commit at the same moment."""
+    await _queues(scene, groups=groups, jobs=8 * _JOBS)
+    workers = [await scene.cluster.channel(scene.node_id) for _ in range(8)]
+    for worker in workers:
+        await qos(worker, 1)
+        await worker.consume("t")
+        await worker.call(amqp.TxSelect())
+
+    async def operation():
+        for worker in workers:
+            worker.ack((await worker.take())[0].delivery_tag)
+            worker.publish("out", b"result")
+        with scene.waiting():
+            await asyncio.gather(*(worker.call(amqp.TxCommit()) for worker in workers))
 
     if groups > 1:
         await operation()
@@ -166,5 +189,9 @@ PATTERNS = {
     "OpenWire: commit a receive and a send": openwire_commit,
     "STOMP: commit a receive and a send": stomp_commit,
     "gRPC: commit a receive and a send": native_commit,
+    "AMQP: eight workers commit a receive and a send": partial(simultaneous_commits, groups=1),
+    "AMQP: eight workers commit a receive and a send in two Raft groups": partial(
+        simultaneous_commits, groups=2
+    ),
     "Worker that commits each result": transacted_worker,
 }

@@ -10,6 +10,7 @@ from contextlib import suppress
 
 from cluster.tasks import TaskGroup
 from node.messaging.transactions import single_entry
+from node.messaging.transactions.buffered import BufferedCommits
 from node.protocols.amqp import methods as m
 from node.store.metadata.shared import apply
 from node.store.replica.shared_store import SharedStore
@@ -21,6 +22,7 @@ from tests.simulation.whole.relay import Relay
 
 _NAME = "AMQP transaction"
 _ACCESS_REFUSED = 403
+_MERGING_S = 0.1
 
 
 def prepare_required(world, random):
@@ -38,10 +40,26 @@ def prepare_required(world, random):
     if random.random() < 0.5:  # Otherwise only a race would leave a refusal to the replicas.
         world.patch.setattr(single_entry, "first_refusal", lambda _commands: None)
         world.patch.setattr(single_entry, "is_held", lambda *_arguments: False)
+    if random.random() < 0.7:
+        _merge_for_longer(world)
     if not world.layout.queues:
         world.relay = Relay(world)
         world.before_traffic.append(world.relay.create)
         world.before_drain.append(world.relay.check)
+
+
+def _merge_for_longer(world):
+    """An iteration of the event loop takes no virtual time, so commits would hardly ever merge."""
+    commit_merged = BufferedCommits._commit_merged
+
+    async def delayed(commits, key, merge):
+        await asyncio.sleep(_MERGING_S)
+        is_committed = await commit_merged(commits, key, merge)
+        if len(merge.work.members) > 1:
+            world.facts[f"merged transaction {'committed' if is_committed else 'divided'}"] += 1
+        return is_committed
+
+    world.patch.setattr(BufferedCommits, "_commit_merged", delayed)
 
 
 async def operate_required(world, _random):
