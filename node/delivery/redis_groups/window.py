@@ -22,7 +22,7 @@ from math import inf
 from node.base.records.compression import COMPRESSED
 from node.delivery.dead_letters.targets import named_subscriptions
 from node.delivery.queue.leader.queue_leader import QueueLeader
-from node.delivery.queue.scheduling.classification import needs_classification
+from node.delivery.queue.scheduling.lookahead import needs_classification
 from node.delivery.queue.scheduling.ready_rows import ReadyRows
 from node.delivery.redis_groups.throttling import within_gate
 from node.log.redis_streams import index

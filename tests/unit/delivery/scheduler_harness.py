@@ -15,9 +15,9 @@ from node.base.work.budget import WorkBudget
 from node.delivery.queue.leader.consumer_table import ConsumerTable
 from node.delivery.queue.scheduling.attached import SERVED, AttachedConsumer
 from node.delivery.queue.scheduling.batch_reader import BatchCache, BatchReader
-from node.delivery.queue.scheduling.classification import Classifier
 from node.delivery.queue.scheduling.consumers import ConsumerSelector
 from node.delivery.queue.scheduling.isolation import SuspectIsolation
+from node.delivery.queue.scheduling.promised import Handover
 from node.delivery.queue.scheduling.scheduler import LeaseScheduler
 from node.partition.commands import Append, Appended, Deliver, OpenQueue, Stamp
 from node.partition.machine import PartitionMachine
@@ -136,4 +136,4 @@ async def total_of(ready, queue):
 
 def a_row_for_each_expiry():
     """Returns a context in which a leader creates rows as it did before machine version 27."""
-    return patch.object(Classifier, "_expiry_keys", lambda _self, times_ms, _now_ms: times_ms)
+    return patch.object(Handover, "expiry_keys", lambda _self, times_ms, _now_ms: times_ms)

@@ -28,9 +28,9 @@ from node.delivery.queue.leader.gate import DeliveryGate
 from node.delivery.queue.leader.reserves import LeaseReserves
 from node.delivery.queue.leader.settle_calls import SettlementBatch
 from node.delivery.queue.leader.supply import PRIORITY_WAIT_MS, SupplyReporter
-from node.delivery.queue.scheduling.classification import examines_records
 from node.delivery.queue.scheduling.consumers import ConsumerSelector, Supply
 from node.delivery.queue.scheduling.lease_ahead import TICK_S
+from node.delivery.queue.scheduling.lookahead import examines_records
 from node.delivery.queue.scheduling.plan import UpdatePlan
 from node.delivery.queue.scheduling.requeues import Requeues
 from node.log.partition_growth.order import QueueHold

@@ -12,7 +12,6 @@ from node.base.records.compression import COMPRESSED, decompressed_bytes, is_sen
 from node.delivery.queue.scheduling.backlog import BacklogIndex
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.capacity import LEASES_PER_TURN, LeaseCapacity
-from node.delivery.queue.scheduling.classification import examines_records
 from node.delivery.queue.scheduling.consumers import ConsumerSelector
 from node.delivery.queue.scheduling.isolation import SuspectIsolation
 from node.delivery.queue.scheduling.lease_ahead import AheadRecalls
@@ -21,6 +20,7 @@ from node.delivery.queue.scheduling.lease_builder import (
     PendingAppends,
     ProposedAppend,
 )
+from node.delivery.queue.scheduling.lookahead import examines_records
 from node.delivery.queue.scheduling.terms import LeaseTerms, priority_range, terms_of
 from node.delivery.queue.targeting.group_keys import GroupKeys
 from node.delivery.queue.targeting.new_records import waiting_consumer

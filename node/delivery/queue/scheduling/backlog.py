@@ -19,6 +19,7 @@ from node.delivery.queue.scheduling.classification import Classifier
 from node.delivery.queue.scheduling.delay import DelayPolicy
 from node.delivery.queue.scheduling.expiry import ExpiryPolicy
 from node.delivery.queue.scheduling.key_order import KeyOrderPolicy
+from node.delivery.queue.scheduling.lookahead import Lookahead
 from node.delivery.queue.scheduling.ready_rows import EligibilityPolicy, Invalidate, ReadyRows
 from node.delivery.queue.scheduling.ttl_review import TtlReview
 from node.delivery.queue.targeting.available import AvailableRows
@@ -47,6 +48,8 @@ class BacklogIndex:
         settings = groups.settings
         self._waived_below = waived_below  # Suspects in rows with lower ids need no isolation.
         self._queue = queue
+        self._store = reader.store
+        self._keys = groups
         self._budget = reader.budget
         self._tracked: dict[int, Waiting] = {}  # each row as the policies last saw it
         self._changed = OrderedDict.fromkeys(queue.waiting)  # rows to be tracked again
@@ -66,7 +69,8 @@ class BacklogIndex:
         # The records that count toward the queue's length, if it drops its head on overflow.
         self.evictable: ReadyRows | None = None
 
-        self.classifier = Classifier(queue, reader, settings, groups)
+        self.lookahead = Lookahead(queue, reader, settings, groups)
+        self.classifier = Classifier(queue, reader, settings, self.lookahead)
         self.delay = DelayPolicy(queue, reader, weakly(self.mark_changed))
         self.expiry = ExpiryPolicy(queue, reader, self._stale.setdefault)
         self.ttl_review = TtlReview(queue, reader, settings)
@@ -258,8 +262,9 @@ class BacklogIndex:
                 if row_id not in self._tracked:
                     self.classifier.track(row_id, row, self.now_ms)
                     self.ttl_review.track(row_id, row, self.now_ms)
-                    if end := self.classifier.requeue_behind(row):
-                        self.ready.requeued_at[row_id] = end
+                    if self._goes_behind_newer(row):
+                        end = self.ready.requeued_at[row_id] = self._store.machine.stable_offset
+                        self.lookahead.require(end)  # Plain records are leased after all rows.
                 elif row.due_at_ms and row.bits != self._tracked[row_id].bits:
                     self.ttl_review.track(row_id, row, self.now_ms)  # Retries may have joined.
                 self._tracked[row_id] = row
@@ -267,6 +272,18 @@ class BacklogIndex:
                 policy.track(row_id, row)
             self._stale[row_id] = None
         return not self._changed
+
+    def _goes_behind_newer(self, row: Waiting) -> bool:
+        """Returns whether a new row gives up its place to all records that are in the queue.
+
+        Without a retry delay, a record whose lease always expires would starve all newer ones.
+        """
+        settings = self._keys.settings
+        is_immediate = settings.count_every_delivery and not settings.retry_delay_ms
+        if not (is_immediate and row.history.has_just_expired):
+            return False
+        has_groups = settings.message_groups or self._keys.are_seen
+        return not has_groups  # Later records of its group would overtake it.
 
     def _refresh(self, row_id: int) -> None:
         row = self._queue.waiting.get(row_id)

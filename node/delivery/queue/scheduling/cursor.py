@@ -19,19 +19,19 @@ from node.partition.queues.update import RecordGroup, Sorting
 def advance_cursor(update: UpdateContext, promised: PromisedRecords) -> int:
     """Leases or classifies the records at the cursor. Returns the offset after the leases."""
     queue = update.queue
-    classifier = update.backlog.classifier
+    lookahead = update.backlog.lookahead
     leases = update.leases
     plan = update.plan
     machine = update.machine
     position = queue.cursor
     end = machine.stable_offset
-    terms = LeaseTerms(classifier.plain_priority)
+    terms = LeaseTerms(lookahead.plain_priority)
     if update.room.is_out_of_rows:
         return position
-    batches = () if classifier.is_needed_at(position) else update.reader.scan(position)
+    batches = () if lookahead.is_required_at(position) else update.reader.scan(position)
     for stored in batches:
         position = max(position, stored.base_offset)
-        if classifier.detect_need_for(stored):
+        if lookahead.examine(stored):
             break
         while position < stored.next_offset and leases.is_open and not update.backlog.ready:
             removed = machine.compacted.bits(position, stored.next_offset - position)
@@ -78,9 +78,9 @@ def reserve_plain(update: UpdateContext, reserves: Reserves, position: int) -> i
     """Reserves plain records from `position` on, and returns the offset after them."""
     if update.machine.compacted.above(position)[0]:
         return position
-    priority = update.backlog.classifier.plain_priority
+    priority = update.backlog.lookahead.plain_priority
     for stored in update.reader.scan(position):
-        if stored.base_offset > position or update.backlog.classifier.detect_need_for(stored):
+        if stored.base_offset > position or update.backlog.lookahead.examine(stored):
             break
         offered = range_bits(0, stored.next_offset - position)
         leased = update.leases.lease_reserves(reserves, stored, 0, position, offered, priority)

@@ -102,7 +102,7 @@ class LengthEnforcer:
         is_current = backlog.is_current(backlog.now_ms)
         is_known = is_current and self._limit.sync_from_state(backlog, rules)
         if not is_known or self._limit.exceeds(backlog, rules):  # Only rows can be evicted.
-            backlog.classifier.require(update.machine.stable_offset)
+            backlog.lookahead.require(update.machine.stable_offset)
         if not is_known:
             update.plan.mark_partial()
             return False
@@ -167,9 +167,8 @@ class LengthEnforcer:
             if is_classified or not rules.priority_max:  # Otherwise the head is not known yet.
                 _evict(update, length, rules, [])
             if not (is_classified or plan.evicted) and update.room.can_classify():
-                classifier.require(machine.stable_offset)
-                now_ms = update.now_ms
-                plan.sorted += classifier.classify_unread(now_ms) or classifier.classify(now_ms)
+                backlog.lookahead.require(machine.stable_offset)
+                plan.sorted += classifier.classify_unread() or classifier.classify(update.now_ms)
                 if plan.sorted:
                     plan.request_update()
 

@@ -273,8 +273,8 @@ class LengthLimit:
 
     def _confirm_exact(self, backlog: BacklogIndex, now_ms: int, *, can_classify: bool) -> bool:
         """Returns whether all counted records are ready. If not, the next updates find out."""
-        if can_classify and not backlog.classifier.confirm_plain_ahead():
-            backlog.classifier.require(self._reader.store.machine.stable_offset)
+        if can_classify and not backlog.lookahead.scan_and_confirm_ready():
+            backlog.lookahead.require(self._reader.store.machine.stable_offset)
             return False
         return backlog.is_current(now_ms) and all(one.is_exact for one in self._admitted)
 

@@ -36,7 +36,7 @@ class PrioritySearch:
     def scan(self, update: UpdateContext) -> bool:
         """Has the plain records classified if they must overtake rows, which otherwise go first.
         Returns whether the whole backlog has been scanned."""
-        classifier = update.backlog.classifier
+        lookahead = update.backlog.lookahead
         end = update.machine.stable_offset
         priorities = update.backlog.ready.records_by_priority
         if priorities:
@@ -45,16 +45,16 @@ class PrioritySearch:
             return True
         is_scanned = self._scan_ahead(update)
         if update.classifies_all:
-            classifier.require_all_but_plain()
-        if priority := classifier.plain_priority:
+            lookahead.require_all_but_plain()
+        if priority := lookahead.plain_priority:
             self._recalls.offered(priority)
             if update.targeting.needs_updates or priority > min(priorities, default=priority):
-                classifier.require(end)
+                lookahead.require(end)
         return is_scanned
 
     def _scan_ahead(self, update: UpdateContext) -> bool:
         try:
-            return update.backlog.classifier.scan_ahead()
+            return update.backlog.lookahead.scan()
         except NotCached as miss:
             is_used = update.queue.sessions or update.leases.is_open or update.classifies_all
             if is_used:
@@ -80,14 +80,14 @@ class PrioritySearch:
         """
         is_head_needed = update.leases.is_open or rules.drops_head or update.targeting.needs_updates
         cursor = update.queue.cursor
-        classifier = update.backlog.classifier
+        lookahead = update.backlog.lookahead
         end = update.machine.stable_offset
         if end - cursor > UNCLASSIFIED_RECORDS_MAX:
-            classifier.require(end)
-        may_differ = not is_scanned or classifier.is_needed_at(cursor)
+            lookahead.require(end)
+        may_differ = not is_scanned or lookahead.is_required_at(cursor)
         if is_head_needed and may_differ and not self._classified_to:
             self._classified_to = end
-        classifier.require(self._classified_to)
+        lookahead.require(self._classified_to)
         if not is_head_needed or cursor >= self._classified_to or not update.room.can_classify():
             self._classified_to = 0
         return self._classified_to > 0
@@ -99,7 +99,7 @@ class PrioritySearch:
         """
         if update.queue.done_below >= update.machine.local_offset:
             self._offloaded_until_ms = 0
-        elif update.backlog.classifier.has_priorities_ahead:
+        elif update.backlog.lookahead.has_priorities_ahead:
             return update.room.can_classify() and self._wait_for_store(update.now_ms)
         elif is_scanned:
             self._offloaded_until_ms = 0

@@ -76,8 +76,8 @@ def _is_ordinary_retry(history: History, settings: QueueSettings) -> bool:
 
 def _precedes_backlog(row: Waiting, queue: Queue, backlog: BacklogIndex) -> bool:
     priority = row.history.priority
-    classifier = backlog.classifier
-    if classifier.has_priorities_ahead or classifier.plain_priority > priority:
+    lookahead = backlog.lookahead
+    if lookahead.has_priorities_ahead or lookahead.plain_priority > priority:
         return False
     if not backlog.ready:
         return True

@@ -36,13 +36,13 @@ from node.delivery.queue.scheduling.backlog import BacklogIndex
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.batch_sizes import BatchSizes
 from node.delivery.queue.scheduling.capacity import LEASES_PER_TURN, LeaseCapacity
-from node.delivery.queue.scheduling.classification import needs_classification
 from node.delivery.queue.scheduling.consumers import ConsumerSelector, Supply
 from node.delivery.queue.scheduling.context import UpdateContext
 from node.delivery.queue.scheduling.isolation import SuspectIsolation
 from node.delivery.queue.scheduling.lease_ahead import AheadRecalls
 from node.delivery.queue.scheduling.lease_builder import PendingAppends
 from node.delivery.queue.scheduling.length_enforcement import LengthEnforcer
+from node.delivery.queue.scheduling.lookahead import needs_classification
 from node.delivery.queue.scheduling.plan import BackgroundFetch, UpdatePlan
 from node.delivery.queue.scheduling.priorities import PrioritySearch
 from node.delivery.queue.scheduling.promised import PromisedRecords
@@ -412,7 +412,7 @@ class LeaseScheduler:
         if plan.miss is not None:  # Credit stays here for the records that are being fetched.
             return self.supply._replace(is_partial=True)
         # A tenant's priorities must not attract credit away from the tenants of other partitions.
-        plain = self.backlog.classifier.plain_priority if plan.plain_records else 0
+        plain = self.backlog.lookahead.plain_priority if plan.plain_records else 0
         priority = 0 if settings.tenant_header else max((plain, *ready.records_by_priority))
         if priority:
             records = ready.records_by_priority.get(priority, 0)

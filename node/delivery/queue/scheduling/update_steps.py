@@ -143,8 +143,7 @@ class UpdateSteps:
                 self._recalls.request()
             # Most quorum queues never see a priority, and must not wait for a scan of the backlog.
             is_strict = rules.priority_max or (
-                update.settings.high_priority_from
-                and update.backlog.classifier.has_priorities_ahead
+                update.settings.high_priority_from and update.backlog.lookahead.has_priorities_ahead
             )
             if is_strict and priorities.wait_for_classification(
                 update, rules, is_scanned=is_scanned

@@ -254,7 +254,7 @@ class Targeting:
             if now < scan.used_at + _RUNS_ON_S and scan.has_work:
                 self._running.append(scan)
         if self.is_selecting:
-            self.backlog.classifier.require(self.reader.store.machine.stable_offset)
+            self.backlog.lookahead.require(self.reader.store.machine.stable_offset)
         elif not (self.scans or self.keys.are_seen) and now >= self._scanned_at + _KEPT_S:
             self._scanned_at = None
             self.backlog.publish_to(None, None)
