@@ -142,6 +142,24 @@ async def test_only_the_most_recent_idle_groups_are_remembered(tmp_path, monkeyp
     assert queue.scheduler.backlog.groups.count(queue.table.get("a").number) == 10
 
 
+async def test_a_group_is_not_forgotten_while_its_records_are_diverted(
+    tmp_path, monkeypatch
+) -> None:
+    monkeypatch.setattr(groups, "GROUPS_MAX", 2)
+    queue = TargetedQueue(tmp_path, message_groups=True)
+    queue.produce([Record(key=b"idle")])
+    queue.join("a")
+    queue.join("b")
+    assert await queue.serve(a=1) == {"a": [0]}
+    await queue.step({}, ack=[0])
+
+    # New groups that wait for older partitions fill the table, just after b has met a's record.
+    queue.scheduler.hold(groups=True, records=False)
+    queue.produce([Record(key=key) for key in (b"idle", b"new", b"newer")])
+    assert await queue.serve(b=9) == {}
+    assert await queue.serve(a=9) == {"a": [1]}
+
+
 class Model:
     """Knows what each record waits for, and which consumer has each group."""
 

@@ -443,6 +443,7 @@ class MessageGroups:
             if group is not None and (group.blocks or group.session != session):
                 if not can_divert:
                     break
+                self._idle.pop(group, None)  # A later key of this loop must not evict it.
                 refused[group] = refused.get(group, 0) | (1 << (delta - shift))
                 continue
             if group is None and key is not None and key not in new:
@@ -454,7 +455,6 @@ class MessageGroups:
             if not records_max:
                 break
         for group, bits in refused.items():
-            self._idle.pop(group, None)
             self.diverted.add(group, row_id, bits)
         self._ahead = _AHEAD_MIN if taken else min(2 * self._ahead, _AHEAD_MAX)
         return taken, sum(refused.values())
