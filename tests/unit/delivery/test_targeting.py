@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from node.base.work import budget
-from node.delivery.queue.targeting import available, groups, scan, targeting
+from node.delivery.queue.targeting import available, diverted, group_table, scan, targeting
 from quorumq.v1.records_pb2 import Record
 from tests.tiers import tiered
 from tests.unit.delivery.targeting_harness import BLUE, RED, TargetedQueue, colored
@@ -131,7 +131,7 @@ async def test_a_record_that_is_too_large_holds_up_only_its_group(tmp_path) -> N
 
 
 async def test_only_the_most_recent_idle_groups_are_remembered(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(groups, "GROUPS_MAX", 10)
+    monkeypatch.setattr(group_table, "GROUPS_MAX", 10)
     queue = TargetedQueue(tmp_path, message_groups=True)
     queue.produce([Record(key=b"%d" % n) for n in range(25)])
     queue.join("a")
@@ -145,7 +145,7 @@ async def test_only_the_most_recent_idle_groups_are_remembered(tmp_path, monkeyp
 async def test_a_group_is_not_forgotten_while_its_records_are_diverted(
     tmp_path, monkeypatch
 ) -> None:
-    monkeypatch.setattr(groups, "GROUPS_MAX", 2)
+    monkeypatch.setattr(group_table, "GROUPS_MAX", 2)
     queue = TargetedQueue(tmp_path, message_groups=True)
     queue.produce([Record(key=b"idle")])
     queue.join("a")
@@ -254,7 +254,7 @@ async def test_random_updates_keep_the_rules_and_strand_nothing(
     monkeypatch.setattr(scan, "_BEHIND_ROWS_MAX", random.choice([2, 1_000]))
     monkeypatch.setattr(budget, "STAGE_NS", random.choice([60_000, 5_000_000]))
     is_tight = random.random() < 0.2
-    monkeypatch.setattr(groups, "DIVERTED_BYTES_MAX", 1_000 if is_tight else 1 << 20)
+    monkeypatch.setattr(diverted, "DIVERTED_BYTES_MAX", 1_000 if is_tight else 1 << 20)
     queue = TargetedQueue(tmp_path, message_groups=seed % 3 > 0)
     model, kinds = Model(queue), ["", ""] if is_tight else ["", "", RED, RED, BLUE]
     priorities = random.choice([[0], [0, 0, 3]])
@@ -294,4 +294,4 @@ async def test_random_updates_keep_the_rules_and_strand_nothing(
     await queue.serve()
     if (state := queue.scheduler.backlog.groups) is not None:
         index = state.diverted
-        assert (state._groups, index.lanes, index.bits, index.size_bytes) == ({}, {}, {}, 0)
+        assert (state.known_groups(), index.lanes, index.bits, index.size_bytes) == ([], {}, {}, 0)

@@ -13,6 +13,7 @@ from node.base.records.groups import GROUPED, group_of
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.log.produce.overflow import records_in
 from node.partition.commands import Append
+from node.partition.offset_bits import offsets_of
 from node.store.metadata.topics.subscription_settings import QueueSettings
 from node.store.replica.rows import row_features
 from node.store.storage.record_index import RecordRow
@@ -62,6 +63,16 @@ class GroupKeys:
         records = reader.records(stored)
         groups = (group_of(records[delta], by_key=by_key) for delta in deltas)
         return [None if group is None else crc32(group) for group in groups]
+
+    def bits_by_key(self, stored: RecordRow, base_offset: int, bits: int) -> dict[int, int]:
+        """Divides records of a batch that has groups by their key. Bit 0 is `base_offset`."""
+        shift = base_offset - stored.base_offset
+        deltas = offsets_of(shift, bits)
+        by_key = dict[int, int]()
+        for delta, key in zip(deltas, self.at(stored, deltas), strict=True):
+            if key is not None:
+                by_key[key] = by_key.get(key, 0) | (1 << (delta - shift))
+        return by_key
 
     @property
     def _follows_names(self) -> bool:

@@ -21,6 +21,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from heapq import heapify, heappop, heappush
 
 from node.base.background.weak import weakly
@@ -428,28 +429,20 @@ class Targeting:
         if scan is not None and len(scan.consumers) > 1:
             offered = lowest(offered, _share_of(scan, shares) * consumer.rotation.weight)
         if groups is not None:
-            owner = consumer
-
-            def may_begin() -> bool:
-                nonlocal owner
-                if self.moving:
-                    return False
-                owner = self._with_fewest_groups(consumer, leases.consumers, groups)
-                return owner is consumer
-
-            offered, diverted = groups.examine(
-                consumer.number,
+            verdict = groups.examine(
+                consumer,
                 stored,
                 row_id,
                 offered,
-                consumer.records_left,
                 has_rivals=len(self._consumers) > 1,
-                may_begin=may_begin,
+                choose_owner=partial(self._with_fewest_groups, consumer, leases.consumers, groups),
             )
-            backlog.ready.withhold(row_id, diverted)
+            backlog.ready.withhold(row_id, verdict.diverted)
+            offered = verdict.allowed
             if not offered:
-                return bool(diverted) or (
-                    owner is not consumer and self._serve(owner, leases, shares)
+                owner = verdict.other_owner
+                return bool(verdict.diverted) or (
+                    owner is not None and self._serve(owner, leases, shares)
                 )
         if leased := leases.lease_to(consumer, stored, row_id, row, offered):
             if groups is not None:
@@ -463,8 +456,10 @@ class Targeting:
 
     def _with_fewest_groups(
         self, consumer: AttachedConsumer, unselective: ConsumerSelector, groups: MessageGroups
-    ) -> AttachedConsumer:
+    ) -> AttachedConsumer | None:
         """Chooses the owner of a new group among the consumers that could take the same record."""
+        if self.moving:
+            return None
         chosen = consumer
         fewest = groups.count(consumer.number)
         if not fewest:

@@ -18,7 +18,7 @@ from node.base.records.groups import group_of
 from node.base.work.budget import WorkBudget
 from node.delivery.push.source import ConsumerOptions, PushReceiver
 from node.delivery.queue.targeting.equality_index import EqualityIndex, IndexedSelector
-from node.delivery.queue.targeting.groups import GROUPS_MAX
+from node.delivery.queue.targeting.group_table import GROUPS_MAX
 from node.delivery.selectors import closes_group
 from node.messaging.queues.transient.backlog import (
     HeldMessage,
