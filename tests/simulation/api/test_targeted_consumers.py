@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from node.delivery.push.source import Disposition
-from node.delivery.queue.targeting import targeting
+from node.delivery.queue.targeting import scan_pool
 from quorumq.v1 import admin_pb2 as admin
 from tests.simulation.api.adapters import ANYONE, api_of
 from tests.simulation.api.declared import Declared, declared
@@ -164,7 +164,7 @@ def test_a_consumer_learns_that_the_queue_has_too_many_selectors(monkeypatch):
         with refused("QUOTA", "selectors"):
             await queue.consumer(selector=BLUE)
 
-    monkeypatch.setattr(targeting, "SELECTORS_MAX", 1)
+    monkeypatch.setattr(scan_pool, "SELECTORS_MAX", 1)
     with_queue.run(scenario, is_transient=False)
 
 

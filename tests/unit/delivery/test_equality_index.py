@@ -49,7 +49,7 @@ async def request(queue, selector):
 
 
 def index_of(queue):
-    return queue.scheduler.targeting._available.equalities
+    return queue.scheduler.targeting._lanes.available.equalities
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from node.base.work import budget
-from node.delivery.queue.targeting import available, diverted, group_table, scan, targeting
+from node.delivery.queue.targeting import available, diverted, group_table, scan, scan_pool
 from quorumq.v1.records_pb2 import Record
 from tests.tiers import tiered
 from tests.unit.delivery.targeting_harness import BLUE, RED, TargetedQueue, colored
@@ -32,7 +32,7 @@ async def test_a_long_backlog_is_searched_once_and_in_bounded_updates(
     await queue.step({}, retry=[(20_000, 0)])
     assert await queue.serve(red=9) == {"red": [20_000, 20_001]}
     assert len(lookups) == 20_003
-    (search,) = queue.scheduler.targeting.scans.values()
+    (search,) = queue.scheduler.targeting.pool.scans.values()
     assert len(search.matches.bits) + len(search.unexamined.bits) <= 2
     queue.join("any")
     assert await queue.serve(any=30_000) == {"any": list(range(20_000))}
@@ -57,11 +57,11 @@ async def test_a_selector_sees_the_delivery_count_of_a_returned_record(tmp_path)
 
 
 async def test_selectors_are_limited_and_unused_ones_make_room(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(targeting, "SELECTORS_MAX", 2)
+    monkeypatch.setattr(scan_pool, "SELECTORS_MAX", 2)
     queue = TargetedQueue(tmp_path)
     queue.join("red", RED)
     queue.join("blue", BLUE)
-    refusal, limits = queue.scheduler.targeting.make_room, queue.table.get("red").limits
+    refusal, limits = queue.scheduler.targeting.pool.make_room, queue.table.get("red").limits
     assert (refusal(RED, limits), refusal("a = 1", limits).reason) == (None, "QUOTA")
     queue.leave("blue")
     assert refusal("a = 1", limits) is None
@@ -75,7 +75,7 @@ async def test_only_long_scans_outlive_their_consumers(tmp_path) -> None:
         assert await queue.serve(red=1) == {}
         queue.leave("red")
         await queue.serve()
-        assert len(queue.scheduler.targeting.scans) == kept
+        assert len(queue.scheduler.targeting.pool.scans) == kept
 
 
 async def test_new_groups_are_spread_over_consumers_with_large_windows(tmp_path) -> None:

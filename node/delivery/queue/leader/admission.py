@@ -36,7 +36,7 @@ class ConsumerAdmission(LeaderPart):
             return abandoned()
         self._lifetime.renew()
         if consumer.selector:
-            refusal = self._scheduler.targeting.make_room(consumer.selector, consumer.limits)
+            refusal = self._scheduler.targeting.pool.make_room(consumer.selector, consumer.limits)
             if refusal:
                 return refusal
         if consumer.is_shared:

@@ -122,7 +122,7 @@ class LeasePlanner(LeaderPart):
         """Requests an update for isolation, moves, changed settings or a stalled consumer priority.
         Returns whether records wait for something that no event announces."""
         is_held = self.update_hold() or self._scheduler.groups.are_held
-        is_waiting = self._isolation.is_active or self._scheduler.targeting.moving
+        is_waiting = self._isolation.is_active or self._scheduler.targeting.moves.sessions
         if is_waiting or self._settings() != self._update_settings:
             self._wake()
         selector = self._consumers.selector

@@ -183,7 +183,7 @@ class QueueLeader:
         return not (
             self.consumers
             or self.supply.watchers
-            or self.scheduler.targeting.has_callers
+            or self.scheduler.targeting.pool.has_callers
             or self.scheduler.targeting.is_searching
             or self.queue.sessions
             or self.settlements.has_callers

@@ -62,7 +62,7 @@ class AppendGrants:
         if examines_records(settings):
             self._pending.is_caught_up = False
             return []
-        if self._targeting.needs_updates:
+        if self._targeting.is_in_use and self._targeting.needs_updates:
             self._pending.is_caught_up = False
             return self._grant_to_selector(consumers, append, highest, index)
         terms = terms_of(append, highest, settings, self._groups) if lowest == highest else None

@@ -131,7 +131,9 @@ class LeaseScheduler:
     def is_caught_up(self) -> bool:
         """Whether applied or proposed entries lease all due records, and isolation is inactive."""
         is_at_end = self._queue.cursor == self._store.machine.next_offset
-        if not (self._pending.is_caught_up and is_at_end) or self.targeting.needs_updates:
+        if not (self._pending.is_caught_up and is_at_end):
+            return False
+        if self.targeting.is_in_use and self.targeting.needs_updates:  # The first saves a call.
             return False
         backlog = self.backlog
         return not (backlog.has_work or backlog.expiry.expired_rows or self._isolation.is_active)

@@ -29,12 +29,12 @@ def waiting_consumer(targeting: Targeting, append: Append) -> AttachedConsumer |
     size = len(append.batch)
     if append.record_count != 1 or size > _BATCH_BYTES_MAX or append.features & COMPRESSED:
         return None
-    if append.origin or targeting.groups is not None or len(targeting.scans) > _SELECTORS_MAX:
+    if append.origin or targeting.groups is not None or len(targeting.pool.scans) > _SELECTORS_MAX:
         return None
     (record,) = records_in(append)
     values = selector_lookup(record)
     candidates = []
-    for (text, _), scan in targeting.scans.items():
+    for (text, _), scan in targeting.pool.scans.items():
         ready = [one for one in scan.consumers if one.is_active and one.records_left > 0]
         if not ready:
             continue
