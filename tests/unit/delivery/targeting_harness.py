@@ -74,7 +74,7 @@ class TargetedQueue(ScheduledQueue):
         """Runs an update, and returns the sessions and offsets that it has leased, in order."""
         await asyncio.sleep(0)
         for consumer in self.table:
-            records = consumer._state.given_records + credit.get(consumer.session.session_id, 0)
+            records = consumer.credit.given_records + credit.get(consumer.session.session_id, 0)
             consumer.allow(pb.Allow(records=records, bytes=1 << 50))
         settled = tuple(n for offset in ack for n in (self.lease_of[offset], offset, 1))
         returned = tuple(n for at, due in retry for n in (self.lease_of[at], at, 1, 1, due))

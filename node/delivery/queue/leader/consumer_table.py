@@ -228,7 +228,7 @@ class ConsumerTable:
         numbers = self._queue.session_numbers
         held_by = self._queue.held_by
         current = self._by_id.get(self._takeover_id)
-        if current is not None and current.proposed_records:
+        if current is not None and current.credit.proposed_records:
             return self._takeover_id
         takeovers = self.presence.takeovers()
         holding = [
@@ -266,7 +266,7 @@ class ConsumerTable:
 
     def _holds_records(self, session_id: str) -> bool:
         consumer = self._by_id.get(session_id)
-        if consumer is not None and consumer.proposed_records:
+        if consumer is not None and consumer.credit.proposed_records:
             return True
         return bool(self._queue.held_by.get(self._queue.session_numbers.get(session_id, 0)))
 

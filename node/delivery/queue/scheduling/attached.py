@@ -1,10 +1,16 @@
-"""Tracks a consumer's credit and outgoing leases on the leader of one partition.
+"""Represents a consumer on the leader of one partition: its session, credit and outgoing leases.
 
-The serving node sends credit as running totals of `allowed` records and bytes. The leader counts
-what it has `given`, so the difference is the unused credit, and how many of those records are still
-`held`. It reports these totals back in a ConsumerState. An acknowledgement may *renew* its credit,
-which lets the same log entry lease another record without a message from that node. If no
-record takes it, and that node has not heard of the grant, the credit is *refunded* silently.
+The consumer itself is connected to a *serving node*, which talks to the leader over a link. Three
+parties must hear of changes here, and none of them polls:
+
+    callback          who                    when
+    changed           the link               There is a lease, a notice or a state to send.
+    credit_changed    the ConsumerSelector   It may have become able or unable to take records.
+    wake              the queue's leader     An update may be able to lease it something new.
+
+For example, the node sends credit. `allow` calls `credit_changed`, which puts the consumer in line,
+and `wake`. The update calls `propose` for a lease. When that is applied, `give` calls `changed`,
+and the link takes the lease with `next_lease`. credit_ledger.py explains the arithmetic.
 """
 
 from __future__ import annotations
@@ -17,6 +23,7 @@ from enum import Enum, auto
 
 from node.base.rpc.errors import RequestRefused
 from node.delivery.queue.receipts import RECEIPT_BYTES_MAX
+from node.delivery.queue.scheduling.credit_ledger import CreditLedger
 from node.delivery.queue.scheduling.lease_ahead import PROMPT_S, PROMPT_STREAK
 from node.delivery.queue.scheduling.reserve import Reserve
 from node.log.read.request import ReceiveLimits
@@ -49,15 +56,6 @@ class ConsumerPhase(Enum):
 
 # Globals are much faster to read than the members of an enum.
 NEW, OPENING, SERVED, STANDBY, DETACHED = ConsumerPhase
-
-
-@dataclass(slots=True)
-class _Renewal:
-    """Holds the unspent credit of the records that the unapplied entry at `index` acknowledges."""
-
-    index: int = 0
-    records: int = 0
-    size: int = 0
 
 
 @dataclass(slots=True)
@@ -118,14 +116,10 @@ class ConsumerProfile:
 
 
 class AttachedConsumer(ConsumerProfile):
-    """Represents a consumer on the leader of one partition.
+    """Changes a consumer's state, and notifies those whom a change concerns.
 
-    The serving node counts `held + allowed - given` against the window, so only an Allow may raise
-    that sum. A grant moves credit to `given` and `held` when it is proposed. Credit renewed by an
-    acknowledgement replaces held records one for one, and therefore needs no report. The records
-    of a `reserve` count as held only from the moment at which they are sent.
-
-    `changed` is called when there is something to send, and `wake` to request an update.
+    Others read `credit`, but change it only through this class. The records of a `reserve` count as
+    held only from the moment at which they are sent.
     """
 
     def __init__(
@@ -140,23 +134,18 @@ class AttachedConsumer(ConsumerProfile):
         self.number = 0  # of its session in this partition; 0 until that is open
         self.detached: RequestRefused | None = None
 
-        # The serving node receives a copy of `_state` whenever `_is_state_due`.
-        backlog = _IDLE if self.is_pooled else _MORE_COMES
-        self._state = pb.ConsumerState(
-            partition=self.partition, is_pooled=self.is_pooled, backlog=backlog
-        )
+        self.credit = CreditLedger(reports_exhaustion=self.is_pooled)
+
+        # With the credit, these make up the ConsumerState, which is sent whenever it is due.
         self._is_state_due = False
-        self._reported = pb.ConsumerState()  # the latest copy
-        # The unused credit, which `_count_unused` derives from `_state`. Both are 0 if either is.
-        self._unused_records = 0
-        self._unused_bytes = 0
+        self._allow_number = 0  # of the latest Allow
+        self._backlog = _IDLE if self.is_pooled else _MORE_COMES
+        self._isolation_number = 0  # of the request that is in force, or 0
+        self._has_groups = False  # It avoids message groups, and the queue has some.
+        self._recalls_ahead = False  # Only the next state reports this.
+
         self.unsent: deque[int] = deque()  # the ids of committed leases
         self.skipped: deque[int] = deque()  # the offsets of records too large for it
-
-        # These hold the credit of log entries that are proposed but not applied.
-        self._proposed: deque[tuple[int, int]] = deque()  # the index and records of each grant
-        self.proposed_records = 0  # the sum of those records
-        self._renewal = _Renewal()
 
         # ConsumerSelector and Targeting choose the next consumer by this.
         self.rotation = _Rotation()
@@ -179,8 +168,8 @@ class AttachedConsumer(ConsumerProfile):
     @property
     def is_active(self) -> bool:
         """Whether it may be leased records. `begin_isolation` and `note_groups` suspend that."""
-        awaits_confirmation = self._state.isolation > self.isolation.confirmed
-        return self.phase is SERVED and not (awaits_confirmation or self._state.has_groups)
+        awaits_confirmation = self._isolation_number > self.isolation.confirmed
+        return self.phase is SERVED and not (awaits_confirmation or self._has_groups)
 
     @property
     def is_congested(self) -> bool:
@@ -188,11 +177,11 @@ class AttachedConsumer(ConsumerProfile):
 
     @property
     def is_in_flight(self) -> bool:
-        return bool(self._proposed or self._renewal.index)
+        return bool(self.credit.proposed or self.credit.renewal_index)
 
     @property
     def has_backlog(self) -> bool:
-        return self._state.backlog != _IDLE
+        return self._backlog != _IDLE
 
     @property
     def has_output(self) -> bool:
@@ -201,21 +190,21 @@ class AttachedConsumer(ConsumerProfile):
 
     @property
     def has_credit(self) -> bool:
-        return self._unused_records > 0
+        return self.credit.unused_records > 0
 
     @property
     def was_granted(self) -> bool:
-        return self._state.given_records > 0
+        return self.credit.given_records > 0
 
     @property
     def record_bytes(self) -> int:
         """Returns the average size of the records that it was granted, and at least 1."""
-        return max(1, self._state.given_bytes // max(1, self._state.given_records))
+        return max(1, self.credit.given_bytes // max(1, self.credit.given_records))
 
     @property
     def window_share(self) -> int:
         """Returns the part of the consumer's window that this partition has."""
-        return self._state.held_records + self._unused_records
+        return self.credit.held_records + self.credit.unused_records
 
     @property
     def has_inherited_leases(self) -> bool:
@@ -228,37 +217,23 @@ class AttachedConsumer(ConsumerProfile):
         """Returns how many records it may be granted. One always fits into the remaining bytes."""
         if len(self.unsent) >= _UNSENT_MAX or (self.reserve is not None and self.reserve.is_in_use):
             return 0
-        return self._unused_records + self._renewal.records
+        return self.credit.unused_records + self.credit.renewed_records
 
     @property
     def bytes_left(self) -> int:
-        return self._unused_bytes + self._renewal.size
-
-    def _count_unused(self) -> None:
-        """Follows a change of the allowed or the given totals."""
-        state = self._state
-        records = state.allowed_records - state.given_records
-        size = state.allowed_bytes - state.given_bytes
-        has_credit = records > 0 and size > 0
-        self._unused_records = records if has_credit else 0
-        self._unused_bytes = size if has_credit else 0
+        return self.credit.unused_bytes + self.credit.renewed_bytes
 
     # --- credit ----------------------------------------------------------------------------------
 
     def allow(self, allow: pb.Allow) -> None:
-        """Sets the credit totals. Credit that is already spent cannot be recalled."""
-        state = self._state
-        is_recall = allow.records < state.allowed_records or allow.bytes < state.allowed_bytes
-        state.allow_number = allow.number
+        """Takes the serving node's new credit totals."""
+        self._allow_number = allow.number
         self.isolation.confirmed = allow.isolation
         self.isolation.volunteers = allow.volunteers
-        state.allowed_records = max(allow.records, state.given_records)
-        state.allowed_bytes = max(allow.bytes, state.given_bytes)
-        self._count_unused()
-        if is_recall or not self._unused_records:
+        if self.credit.allow(allow.records, allow.bytes):
             self._report()
-        elif state.backlog == _STARVED:
-            state.backlog = _MORE_COMES  # so that a new starvation is reported
+        elif self._backlog == _STARVED:
+            self._backlog = _MORE_COMES  # so that a new starvation is reported
         self.credit_changed(self)
         self._wake()
 
@@ -275,35 +250,50 @@ class AttachedConsumer(ConsumerProfile):
 
     def renew(self, index: int, records: int) -> None:
         """Makes the credit of records that the entry at `index` acknowledges available at once."""
-        state = self._state
-        self._renewal.index = index
-        self._renewal.records += records
-        average_bytes = -(-state.held_bytes // max(1, state.held_records))  # rounded up
-        self._renewal.size += records * max(1, average_bytes)
-        if self.reserve is not None or not self._unused_records:  # Otherwise it is served already.
+        self.credit.renew(index, records)
+        if self.reserve is not None or not self.credit.unused_records:  # Otherwise it is in line.
             self.credit_changed(self)
 
     def propose(self, index: int, records: int, size: int) -> None:
-        """Spends credit, renewed credit first, on a grant in the entry at `index`."""
-        self._proposed.append((index, records))
-        self.proposed_records += records
-        renewed_records = min(records, self._renewal.records)
-        renewed_bytes = min(size, self._renewal.size)
-        self._renewal.records -= renewed_records
-        self._renewal.size -= renewed_bytes
-        if not self._renewal.records and self._renewal.size > size:
-            # Smaller records have replaced larger ones, so the window may have room for more.
-            self._state.held_bytes = max(size, self._state.held_bytes - self._renewal.size)
+        """Spends credit on a grant in the entry at `index`. The ConsumerSelector calls this, and so
+        needs no notification."""
+        if self.credit.propose(index, records, size):
             self._report()
-        if not (self._renewal.records and self._renewal.size):
-            self._renewal.records = 0
-            self._renewal.size = 0
-        if records > renewed_records or size > renewed_bytes:
-            self._spend(records - renewed_records, size - renewed_bytes)
+
+    def not_proposed(self, index: int) -> None:
+        """Discards what was prepared for a rejected entry at `index`, if there was one. The next
+        `sync` frees its credit."""
+        credit = self.credit
+        has_grant = bool(credit.proposed) and credit.proposed[-1][0] >= index
+        if not (has_grant or credit.renewal_index >= index):
+            return
+        had_renewal = credit.renewed_records > 0
+        stays_in_line = self.reserve is None and credit.unused_records > 0
+        credit.reject(index)
+        if has_grant:
+            self._wake()
+        if had_renewal and not credit.renewed_records and not stays_in_line:
+            self.credit_changed(self)
+
+    def sync(self, applied_index: int, leased_records: int, leases: Mapping[int, Lease]) -> None:
+        """Updates the held totals from `leased_records`, the state machine's count for the
+        session."""
+        credit = self.credit
+        if self.reserve is not None and credit.renewal_index <= applied_index:
+            leased_records -= self.reserve.uncounted(leases)
+        had_renewal = credit.renewed_records > 0
+        stays_in_line = self.reserve is None and credit.unused_records > 0
+        # A refund serves only to save a report.
+        must_report = credit.apply(applied_index, leased_records, may_refund=not self._is_state_due)
+        if had_renewal and not credit.renewed_records and not stays_in_line:
+            self.credit_changed(self)
+        if must_report:
+            self._report()
 
     def pay(self, lease_id: int, size: int) -> None:
         """Spends credit on a lease of its reserve, and sends it."""
-        self._spend(1, size)
+        if self.credit.spend(1, size):
+            self._report()
         self.give(lease_id)
         if self.has_backlog:
             self._wake()
@@ -311,89 +301,23 @@ class AttachedConsumer(ConsumerProfile):
     def replace(self, lease_id: int, size: int) -> bool:
         """Sends a lease of its reserve in place of an acknowledged record. Returns False if it is
         larger, so that the window may have no room for more."""
-        state = self._state
-        freed = -(-state.held_bytes // max(1, state.held_records))  # the average size, rounded up
-        if size > freed:
-            self._spend(0, size - freed)
-        elif 2 * size < freed:
-            state.held_bytes -= freed - size
+        held_bytes = self.credit.held_bytes
+        if self.credit.replace(size):
             self._report()
         self.give(lease_id)
-        return size <= freed
-
-    def _spend(self, records: int, size: int) -> None:
-        state = self._state
-        state.given_records += records
-        state.held_records += records
-        state.given_bytes += size
-        state.held_bytes += size
-        self._count_unused()
-        if self.is_pooled and not self._unused_records:
-            self._report()
-
-    def not_proposed(self, index: int) -> None:
-        """Discards what was prepared for a rejected entry. The next `sync` frees its credit."""
-        while self._proposed and self._proposed[-1][0] >= index:
-            _, records = self._proposed.pop()
-            self.proposed_records -= records
-            self._wake()
-        if self._renewal.index >= index:
-            self._end_renewal(0)
-
-    def sync(self, applied_index: int, leased_records: int, leases: Mapping[int, Lease]) -> None:
-        """Updates the held totals from `leased_records`, the state machine's count for the
-        session."""
-        while self._proposed and self._proposed[0][0] <= applied_index:
-            _, records = self._proposed.popleft()
-            self.proposed_records -= records
-        if self._renewal.index > applied_index:
-            return  # reporting its records as free would let their credit be spent twice
-        state = self._state
-        held_records = leased_records + self.proposed_records
-        if self.reserve is not None:
-            held_records -= self.reserve.uncounted(leases)
-        if self._renewal.index:
-            self._end_renewal(min(self._renewal.records, state.held_records - held_records))
-        if held_records != state.held_records:
-            # The sizes of single records are not known, so the average is used.
-            state.held_bytes = state.held_bytes * held_records // max(1, state.held_records)
-            state.held_records = held_records
-            self._report()
-
-    def _refund(self, records: int) -> None:
-        """Undoes unreported grants, so that the last report stays true and none is needed."""
-        state = self._state
-        unreported = state.given_records - self._reported.given_records
-        if self._is_state_due or not 0 < records <= unreported:
-            return
-        size = (state.given_bytes - self._reported.given_bytes) * records // unreported
-        state.given_records -= records
-        state.held_records -= records
-        state.given_bytes -= size
-        state.held_bytes -= size
-        self._count_unused()
-
-    def _end_renewal(self, refunded_records: int) -> None:
-        is_unspent = self._renewal.records > 0
-        keeps_its_turn = self.reserve is None and self._unused_records > 0
-        self._refund(refunded_records)
-        self._renewal.index = 0
-        self._renewal.records = 0
-        self._renewal.size = 0
-        if is_unspent and not keeps_its_turn:
-            self.credit_changed(self)
+        return self.credit.held_bytes <= held_bytes
 
     # --- suspects --------------------------------------------------------------------------------
 
     def begin_isolation(self) -> None:
         """Asks for a window of one record. The consumer is inactive until its node confirms."""
         self.isolation.requested += 1
-        self._state.isolation = self.isolation.requested
+        self._isolation_number = self.isolation.requested
         self._report()
         self.credit_changed(self)
 
     def end_isolation(self) -> None:
-        self._state.isolation = 0
+        self._isolation_number = 0
         self.isolation.awaits_suspect = False
         self._report()
         self.credit_changed(self)
@@ -437,8 +361,7 @@ class AttachedConsumer(ConsumerProfile):
         self.number = number
         if self.phase is not DETACHED:
             self.phase = STANDBY if is_standby else SERVED
-        self._state.held_records = held_records
-        self._state.held_bytes = held_bytes
+        self.credit.open(held_records, held_bytes)
         self._report()
         self.credit_changed(self)
 
@@ -459,13 +382,13 @@ class AttachedConsumer(ConsumerProfile):
     def note_groups(self) -> None:
         """Stops serving a session that avoids message groups, so that its node replaces it."""
         if self.session.avoids_groups:
-            self._state.has_groups = True
+            self._has_groups = True
             self._report()
             self.credit_changed(self)
 
     def recall_ahead(self) -> None:
         """Makes the node of a shared session give back the records that it has leased ahead."""
-        self._state.recalls_ahead = True
+        self._recalls_ahead = True
         self._report()
 
     def give(self, lease_id: int) -> None:
@@ -484,9 +407,9 @@ class AttachedConsumer(ConsumerProfile):
         """Records whether more credit would get this particular consumer more records."""
         backlog = _IDLE
         if has_more:
-            backlog = _MORE_COMES if self._unused_records else _STARVED
-        if backlog != self._state.backlog:
-            self._state.backlog = backlog
+            backlog = _MORE_COMES if self.credit.unused_records else _STARVED
+        if backlog != self._backlog:
+            self._backlog = backlog
             if backlog != _MORE_COMES:
                 self._report()
 
@@ -503,9 +426,24 @@ class AttachedConsumer(ConsumerProfile):
         if not self._is_state_due:
             return None
         self._is_state_due = False
-        state = self._reported = pb.ConsumerState()
-        state.CopyFrom(self._state)
-        self._state.recalls_ahead = False
+        credit = self.credit
+        state = pb.ConsumerState(
+            partition=self.partition,
+            allow_number=self._allow_number,
+            allowed_records=credit.allowed_records,
+            allowed_bytes=credit.allowed_bytes,
+            given_records=credit.given_records,
+            given_bytes=credit.given_bytes,
+            held_records=credit.held_records,
+            held_bytes=credit.held_bytes,
+            backlog=self._backlog,
+            is_pooled=self.is_pooled,
+            isolation=self._isolation_number,
+            has_groups=self._has_groups,
+            recalls_ahead=self._recalls_ahead,
+        )
+        credit.note_reported()
+        self._recalls_ahead = False
         return state
 
     def _report(self) -> None:

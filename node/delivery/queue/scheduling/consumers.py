@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 
-_PROPOSED_RECORDS = attrgetter("proposed_records")
+_PROPOSED_RECORDS = attrgetter("credit.proposed_records")
 
 
 class Supply(NamedTuple):

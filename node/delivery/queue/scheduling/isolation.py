@@ -95,7 +95,7 @@ class SuspectIsolation:
         """Leases a suspect to each isolated consumer that is still free."""
         suspects = backlog.suspects
         for consumer in self._free:
-            while suspects and not (consumer.proposed_records or leases.is_full):
+            while suspects and not (consumer.credit.proposed_records or leases.is_full):
                 row_id, bits, _ = suspects.next()
                 row = self._queue.waiting[row_id]
                 delta = first_bit(bits)
@@ -153,7 +153,7 @@ class SuspectIsolation:
         ready = [
             consumer
             for consumer in self._consumers.unpooled()
-            if not (held_by.get(consumer.number) or consumer.proposed_records)
+            if not (held_by.get(consumer.number) or consumer.credit.proposed_records)
         ]
         ready += [consumer for consumer in self._isolated if consumer.is_pooled]
         return [consumer for consumer in ready if consumer.is_active and consumer.records_left > 0]

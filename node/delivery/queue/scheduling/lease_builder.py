@@ -196,10 +196,10 @@ class LeaseBuilder:
             rest &= rest - 1  # clears the lowest bit
             reserve.proposed[offset] = record_bytes[reserve]
             self.granted += (reserve.session, 0, source, offset, 1)
+            self.priority_min = min(self.priority_min, priority)
             if source:
                 self.leased_rows[source] = None
-                self.priority_min = min(self.priority_min, priority)
-            else:
+            elif priority:
                 self._add_terms(offset, LeaseTerms(priority))
             self.capacity -= 1
             self.count += 1

@@ -295,7 +295,7 @@ async def _counts_of_session(leader: QueueLeader, session_id: str) -> pb.QueueIn
 
 
 def _leased_to(leader: QueueLeader, consumer: AttachedConsumer) -> int:
-    return leader.queue.held_by.get(consumer.number, 0) + consumer.proposed_records
+    return leader.queue.held_by.get(consumer.number, 0) + consumer.credit.proposed_records
 
 
 async def _may_find_match(leader: QueueLeader, consumer: AttachedConsumer) -> bool:
