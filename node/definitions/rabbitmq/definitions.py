@@ -16,15 +16,17 @@ SECTIONS = (
     *("vhosts", *_TOPOLOGY, "policies", "parameters", "global_parameters"),
     *("users", "permissions", "topic_permissions"),
 )
+# RabbitMQ writes its version into every export, but also loads hand-written files without one.
+_KEYS_OF_RABBITMQ = {"rabbit_version", "rabbitmq_version", "vhosts", "permissions", "parameters"}
 
 
 def is_export(data: bytes) -> bool:
-    """Tells RabbitMQ's format from quorumq's, by the key that RabbitMQ writes into every export."""
+    """Tells RabbitMQ's format from quorumq's, by the top-level keys that only it has."""
     try:
         document = json.loads(data)
     except (ValueError, RecursionError):
         return False
-    return isinstance(document, dict) and "rabbit_version" in document
+    return isinstance(document, dict) and not _KEYS_OF_RABBITMQ.isdisjoint(document)
 
 
 class DefinitionsFile:

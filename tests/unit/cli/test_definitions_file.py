@@ -8,6 +8,7 @@ import pytest
 from node.definitions.parse import sections
 from node.definitions.parse.document import dump, parse
 from node.definitions.parse.file import read_definitions
+from node.definitions.rabbitmq.export import Export
 from node.definitions.source import DefinitionsSource
 from node.protocols.rabbitmq_json.items import InvalidDefinitions
 from node.store.metadata import kinds
@@ -83,6 +84,12 @@ def test_a_policy_can_have_a_negative_priority():
     assert [
         one.priority for one in read_definitions(text, Path()).of(sections.POLICIES).values()
     ] == [-1]
+
+
+def test_a_hand_written_file_of_rabbitmq_needs_no_version():
+    text = '{"vhosts": [{"name": "shop"}], "queues": [{"name": "jobs", "vhost": "shop"}]}'
+    content = DefinitionsSource.parse(text.encode(), "file").content
+    assert isinstance(content, Export)
 
 
 def test_a_damaged_limit_or_export_is_refused_at_its_place():
