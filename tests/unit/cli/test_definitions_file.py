@@ -38,7 +38,7 @@ def test_files_are_read_as_editors_save_them(text, encoding):
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_json_may_escape_a_character_as_a_surrogate_pair(encoding):
     data = json.dumps({"queues": [{"name": "📦"}]}).encode(encoding)
-    assert [item.name for item in Definitions(data, Path()).lines] == ["📦"]
+    assert [item.name for item in read_definitions(data, Path()).lines] == ["📦"]
 
 
 @pytest.mark.parametrize(("encoding", "line"), [("cp1252", 2), ("utf-16-le", 1), ("utf-32", 1)])
