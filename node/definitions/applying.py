@@ -33,6 +33,7 @@ from node.definitions.plan.acls import replace_acls
 from node.definitions.plan.declarations import DeclarationKind
 from node.definitions.plan.planner import Conflict, Item, Planner
 from node.definitions.plan.pruning import Removals
+from node.definitions.plan.sns_subscriptions import SnsSubscriptionKind
 from node.definitions.plan.state import ClusterState, is_predeclared
 from node.definitions.plan.topology import BindingKind, ExchangeKind, ends_of, lifting_conflict
 from node.definitions.plan.virtual_hosts import VirtualHostKind, lowers_queue_limit
@@ -46,7 +47,7 @@ from quorumq.v1.security_pb2 import AclEntry
 
 # A definition is removed before those that it depends on.
 _REMOVAL_ORDER = (
-    *(s.SCHEDULES, s.MAPPINGS, s.BINDINGS, s.SUBSCRIPTIONS, s.QUEUES, s.TOPICS, s.EXCHANGES),
+    *(s.SCHEDULES, s.MAPPINGS, *s.ROUTES, s.SUBSCRIPTIONS, s.QUEUES, s.TOPICS, s.EXCHANGES),
     *(s.VIRTUAL_HOSTS, s.QUOTAS, s.USERS),
 )
 
@@ -104,6 +105,7 @@ class FileRun:
             s.VIRTUAL_HOSTS: VirtualHostKind(client.admin),
             s.EXCHANGES: ExchangeKind(client.routing),
             s.BINDINGS: BindingKind(client.routing),
+            s.SNS_SUBSCRIPTIONS: SnsSubscriptionKind(client.routing),
             s.POLICIES: kinds.NativePolicyKind(client.policies),
             s.SCHEDULES: kinds.ScheduleKind(client),
             s.MAPPINGS: kinds.MappingKind(client),
@@ -142,11 +144,7 @@ class FileRun:
         yield partial(self._converge, s.QUEUES, guest_queues)
         yield partial(self._converge, s.VIRTUAL_HOSTS, lowered_hosts)
         yield partial(self._converge, s.SUBSCRIPTIONS)
-        # Dead letters need their route before a binding brings messages to a new queue.
-        bindings = self.file.of(s.BINDINGS)
-        routes = {item for item in bindings if ends_of(bindings[item])[0] in self.removals.targets}
-        yield partial(self._converge, s.BINDINGS, routes)
-        yield partial(self._converge, s.BINDINGS, bindings.keys() - routes)
+        yield from self._route_steps()
         yield partial(self._prune, s.POLICIES)  # The schedule postpones these too.
         yield partial(self.planner.make_postponed, stops_at_refusal=not self.is_import)
         for section in (s.SCHEDULES, s.MAPPINGS):
@@ -156,6 +154,20 @@ class FileRun:
         yield self._prune_denies
         # This comes last, because a new password ends the caller's connection.
         yield partial(self._converge, s.USERS, calling_user)
+
+    def _route_steps(self) -> Iterator[Callable[[], Awaitable[None]]]:
+        """Dead letters need their route before another one brings messages to a new queue."""
+        targets = self.removals.targets
+        of_dead_letters = {
+            item
+            for section in s.ROUTES
+            for item, route in self.file.of(section).items()
+            if targets and ends_of(route)[0] in targets
+        }
+        for section in s.ROUTES:
+            yield partial(self._converge, section, of_dead_letters)
+        for section in s.ROUTES:
+            yield partial(self._converge, section, self.file.of(section).keys() - of_dead_letters)
 
     async def _converge(self, section: s.Section, only: Collection[Item] | None = None) -> None:
         """Creates or updates the file's definitions in a section, or `only` some of them."""
@@ -176,7 +188,7 @@ class FileRun:
     async def _without_orphans(self, section: s.Section, items: list[Item]) -> list[Item]:
         """Refuses each new binding or right whose parent is missing, or exists with other settings.
         A complete file has passed `_check` instead."""
-        if self.file.is_complete or section not in (s.BINDINGS, s.ACLS):
+        if self.file.is_complete or section not in (*s.ROUTES, s.ACLS):
             return items
         planner = self.planner
         made = {name for name, _ in planner.changes}
@@ -286,6 +298,9 @@ class FileRun:
                 kinds.refuse_own_storage(value)
         elif section is s.BINDINGS:
             _check_binding(value, definitions)
+        elif section is s.SNS_SUBSCRIPTIONS:
+            source = definitions.get(ends_of(value)[0])
+            sns_bindings.check_topic(value, source.config if source else None)
 
 
 def _by_principal(entries: Iterable[AclEntry]) -> defaultdict[str, list[AclEntry]]:
@@ -299,9 +314,7 @@ def _check_binding(binding: Any, definitions: dict[Item, Any]) -> None:
     """Raises RequestRefused if the binding does not suit the type of its source exchange."""
     source = definitions.get(Item("exchange", binding.namespace, binding.source))
     exchange_type = source.config.type if source else PREDECLARED[binding.source]
-    if sns_bindings.is_subscription(binding):
-        sns_bindings.check_topic(binding, source.config if source else None)
-    elif exchange_type == routing_pb2.EXCHANGE_TYPE_HEADERS:
+    if exchange_type == routing_pb2.EXCHANGE_TYPE_HEADERS:
         check_match_mode(stored_arguments(binding.arguments))
     elif exchange_type == routing_pb2.EXCHANGE_TYPE_CONSISTENT_HASH:
         check_weight(binding.routing_key)

@@ -26,7 +26,7 @@ FALLBACKS = {
     "node/cli/resources/topics.py:_impact_on_old_node": 29,
     "node/messaging/policies/impact.py:knows_own_settings": 29,
     "node/messaging/policies/route_changes.py:_destinations": 29,
-    "node/definitions/plan/topology.py:_completed": 29,
+    "node/definitions/plan/sns_subscriptions.py:_completed": 29,
     "cluster/divergence.py:check_catch_up": 30,
     "node/api/auth/older_logins.py:OlderNodes": 30,
     "node/definitions/plan/contents.py:deletion_impact": 30,

@@ -44,7 +44,7 @@ async def import_topology(
         raise SourceError(f"the topology cannot be imported: {error}") from None
     items = [
         file.name_of(item, value)
-        for section in (s.EXCHANGES, s.POLICIES, s.BINDINGS)
+        for section in (s.EXCHANGES, s.POLICIES, *s.ROUTES)
         for item, value in file.of(section).items()
     ]
     return ImportedTopology(

@@ -94,7 +94,7 @@ class _Parser:
         )
         # Without a list, the file covers the namespaces that its definitions use.
         self._lists_namespaces = listed is not None
-        for section in s.SECTIONS:
+        for section in s.LISTS:
             if (value := root.take(section.name)) is not None:
                 self._read_section(section, value)
         for name in root.value.entries():
@@ -115,7 +115,8 @@ class _Parser:
             raise InvalidDefinitions("\n".join(self._errors))
 
     def _read_section(self, section: s.Section, value: Value) -> None:
-        self.file.sections[section] = {}
+        listed = [one for one in s.SECTIONS if one.name == section.name]
+        self.file.sections |= {one: {} for one in listed}
         entries = value.items()
         if section is s.POLICIES and self._directory is None:
             limits.check_uploaded_policies(len(entries))
@@ -126,7 +127,7 @@ class _Parser:
                 self._add_error(error)
         if section.rows.limit:
             count_max, noun = section.rows.limit
-            if len(self.file.sections[section]) > count_max:
+            if sum(len(self.file.of(one)) for one in listed) > count_max:
                 self._add_error(value.error(f"a cluster can have {count_max:,} {noun}"))
 
     def _read_item(self, section: s.Section, value: Value) -> None:
@@ -139,6 +140,8 @@ class _Parser:
         # An ACL entry with several actions stands for several definitions.
         definitions = parsed if isinstance(parsed, list) else [parsed]
         for definition in definitions:
+            if section is s.BINDINGS:
+                section = s.section_of_binding(definition) or section
             item = section.item(definition)
             if item in self.file.lines and section is not s.ACLS:
                 raise value.error(f"is already defined in line {self.file.lines[item]}")
@@ -182,10 +185,9 @@ def topic_item(full_name: str) -> Item:
 def parents_of(section: s.Section, value: Any) -> Iterator[Item]:
     """Yields what a definition cannot exist without."""
     if section is s.BINDINGS:
-        source, destination = ends_of(value)
-        yield source
-        if not sns_bindings.is_subscription(value):
-            yield destination
+        yield from ends_of(value)
+    elif section is s.SNS_SUBSCRIPTIONS:  # It leads to whichever queue has the name, if any.
+        yield ends_of(value)[0]
     elif section in (s.ACLS, s.QUOTAS):
         is_user = value.principal not in ("", "*") and ":" not in value.principal
         if is_user:
@@ -201,7 +203,7 @@ def parents_of(section: s.Section, value: Any) -> Iterator[Item]:
 def targets_of(section: s.Section, item: Item, value: Any) -> Iterator[Item]:
     """Yields where a definition sends dead, delayed or unroutable messages. It need not exist."""
     all_settings = []
-    if section is s.BINDINGS and sns_bindings.is_subscription(value):
+    if section is s.SNS_SUBSCRIPTIONS:
         yield from (Item("queue", item.namespace, name) for name in sns_bindings.queues_of(value))
     if section in s.RESOURCES:  # a topic, a subscription or a queue
         all_settings = [value.delivery.declared, value.delivery.policy]

@@ -15,7 +15,7 @@ import time
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from node.api.auth.messages import (
@@ -55,6 +55,8 @@ from quorumq.v1.routing_pb2 import Binding, ExchangeConfig, ExchangeInfo
 from quorumq.v1.schedules_pb2 import CreateScheduleRequest as Schedule
 from quorumq.v1.security_pb2 import AclEntry, Quota, UserInfo
 
+SNS_SUBSCRIPTION = "SNS subscription"  # the kind of its Item
+
 _POLICY_DEFAULTS = Policy(
     target=policies_pb2.POLICY_TARGET_ALL, matching=policies_pb2.POLICY_MATCHING_NATIVE
 )
@@ -64,9 +66,9 @@ _NOT_MAPPING_SETTINGS = ("namespace", "topic", "exchange", "is_target_missing", 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Section:
-    """Describes one list of the file, whose items become catalog rows of the kind `rows`."""
+    """Describes one kind of definition, whose items become catalog rows of the kind `rows`."""
 
-    name: str
+    name: str  # of the list that has them in a file. SNS subscriptions share that of bindings.
     rows: kinds.RowKind
     read: Callable[[Fields], Any]  # Parses an entry into a definition, or into a list of them.
     write: Callable[[Any], Document]  # Converts a definition back to an entry.
@@ -222,10 +224,18 @@ def _read_binding(fields: Fields) -> list[Binding]:
     )
     stored_bindings(routing_pb2.BindRequest(bindings=[binding]), RequestContext())
     stored_arguments(binding.arguments)
-    if sns_bindings.is_subscription(binding):
+    section = section_of_binding(binding)
+    if section is SNS_SUBSCRIPTIONS:
         sns_bindings.completed(binding)
-    # Earlier releases exported this binding too. It follows from the subscription's RedrivePolicy.
-    return [] if sns_bindings.is_redrive(binding) else [binding]
+    return [] if section is None else [binding]
+
+
+def section_of_binding(binding: Binding) -> Section | None:
+    """Files and the broker both state an SNS subscription as a binding. The binding to its
+    dead-letter queue follows from its RedrivePolicy, so that is no definition."""
+    if sns_bindings.is_redrive(binding):
+        return None
+    return SNS_SUBSCRIPTIONS if sns_bindings.is_subscription(binding) else BINDINGS
 
 
 def _write_binding(binding: Binding) -> Document:
@@ -234,15 +244,21 @@ def _write_binding(binding: Binding) -> Document:
     return document | optional(arguments=_written_headers(binding.arguments))
 
 
-def _binding_item(binding: Binding) -> Item:
+def _route_name(binding: Binding) -> str:
     name = f"{binding.source} -> {binding.queue or 'exchange ' + binding.exchange}"
-    if binding.routing_key:
-        name += f" ({binding.routing_key})"
-    if sns_bindings.is_subscription(binding):  # Its attributes can change.
-        name += " (SNS subscription)"
-    elif binding.arguments:
+    return f"{name} ({binding.routing_key})" if binding.routing_key else name
+
+
+def _binding_item(binding: Binding) -> Item:
+    name = _route_name(binding)
+    if binding.arguments:
         name += f" {json.dumps(_written_headers(binding.arguments), ensure_ascii=False)}"
     return Item("binding", binding.namespace, name)
+
+
+def _sns_subscription_item(subscription: Binding) -> Item:
+    """Its attributes are no part of its name, because they can change."""
+    return Item(SNS_SUBSCRIPTION, subscription.namespace, _route_name(subscription))
 
 
 def _read_schedule(fields: Fields) -> Schedule:
@@ -386,6 +402,7 @@ SUBSCRIPTIONS = Section(
 )
 EXCHANGES = Section("exchanges", kinds.EXCHANGE, _read_exchange, _write_exchange, _exchange_item)
 BINDINGS = Section("bindings", kinds.BINDING, _read_binding, _write_binding, _binding_item)
+SNS_SUBSCRIPTIONS = replace(BINDINGS, item=_sns_subscription_item)
 POLICIES = Section("policies", kinds.OBJECT, _read_policy, _write_policy, _policy_item)
 SCHEDULES = Section("schedules", kinds.OBJECT, _read_schedule, _write_schedule, _schedule_item)
 MAPPINGS = Section("mappings", kinds.OBJECT, _read_mapping, _write_mapping, _mapping_item)
@@ -396,10 +413,14 @@ ACLS = Section("acls", kinds.ACL, _read_acls, _write_acl, acl_item)
 QUOTAS = Section("quotas", kinds.QUOTA, _read_quota, written, _quota_item)
 
 RESOURCES = TOPICS, SUBSCRIPTIONS, QUEUES
+ROUTES = SNS_SUBSCRIPTIONS, BINDINGS  # Each leads from an exchange to a destination.
 ACCESS = USERS, ACLS, QUOTAS
-SECTIONS = VIRTUAL_HOSTS, *RESOURCES, EXCHANGES, BINDINGS, POLICIES, SCHEDULES, MAPPINGS, *ACCESS
+SECTIONS = VIRTUAL_HOSTS, *RESOURCES, EXCHANGES, *ROUTES, POLICIES, SCHEDULES, MAPPINGS, *ACCESS
+LISTS = tuple(section for section in SECTIONS if section is not SNS_SUBSCRIPTIONS)  # of a file
 
 
 def section_of(item: Item) -> Section:
+    if item.kind == SNS_SUBSCRIPTION:
+        return SNS_SUBSCRIPTIONS
     name = "policies" if item.kind.endswith("policy") else f"{item.kind}s".replace(" ", "_")
-    return next(section for section in SECTIONS if section.name == name)
+    return next(section for section in LISTS if section.name == name)

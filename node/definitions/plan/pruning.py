@@ -77,7 +77,7 @@ class Removals:
             return False
         if section is s.EXCHANGES and value.config.auto_delete:
             return False
-        if section is s.BINDINGS and self._is_spared_queue(item.namespace, value.queue):
+        if section in s.ROUTES and self._is_spared_queue(item.namespace, value.queue):
             return False
         return file.covers(item.namespace) and item not in self._state.automatic
 
@@ -161,8 +161,8 @@ class Removals:
         """Returns whether a definition is deleted with its parent, instead of keeping it alive."""
         if section is s.SUBSCRIPTIONS:  # An automatic one is, for example, a group's position.
             return item in self._state.automatic
-        if section is s.BINDINGS:  # An automatic one keeps its exchange for a running client.
-            return item not in self._state.automatic and s.BINDINGS not in self._file.sections
+        if section in s.ROUTES:  # An automatic one keeps its exchange for a running client.
+            return item not in self._state.automatic and section not in self._file.sections
         return section is s.QUOTAS
 
     def _keep(self, item: Item, reason: str) -> bool:
@@ -186,12 +186,12 @@ class _Routes:
         remaining_keys: set[str] = set()
         pruned_keys: set[str] = set()
         for item, (section, value) in definitions.items():
-            if section is s.BINDINGS:
+            if section in s.ROUTES:
                 source, _ = ends_of(value)
                 self._by_source[source][item] = value
             elif item in surplus:
                 pruned_keys.update(_routing_keys(section, value))
-            if item not in surplus and (section is not s.BINDINGS or file.defines(item)):
+            if item not in surplus and (section not in s.ROUTES or file.defines(item)):
                 remaining_keys.update(_routing_keys(section, value))
         self._obsolete_keys = pruned_keys - remaining_keys
 
@@ -231,7 +231,7 @@ def _routing_keys(section: s.Section, value: Any) -> list[str]:
         keys = [value.queue, *(config.dead_letter_routing_key for config in configs)]
     elif section is s.POLICIES:
         keys = [value.settings.dead_letter_routing_key]
-    elif section is s.BINDINGS:
+    elif section in s.ROUTES:
         keys = [value.routing_key]
     return [key for key in keys if key]
 

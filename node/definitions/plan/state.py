@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import Any
 
-from node.api.exchanges import sns_bindings
 from node.base.rpc.paging import PAGE_SIZE_MAX
 from node.base.rpc.provisioning_methods import LIST_RESOURCES
 from node.base.work.pace import paced
@@ -29,7 +28,7 @@ _PARENTS_FIRST = (
     s.QUEUES,
     s.SUBSCRIPTIONS,
     s.EXCHANGES,
-    s.BINDINGS,
+    *s.ROUTES,
     s.SCHEDULES,
     s.MAPPINGS,
 )
@@ -88,8 +87,9 @@ class ClusterState:
     async def _load_routing(self, client: Client) -> None:
         exchanges = await client.routing.list_exchanges()
         await self._add(s.EXCHANGES, (one for one in exchanges if not one.predeclared))
-        bindings = await client.routing.list_bindings()
-        await self._add(s.BINDINGS, (one for one in bindings if not sns_bindings.is_redrive(one)))
+        async for binding in paced(await client.routing.list_bindings()):
+            if section := s.section_of_binding(binding):
+                await self._add(section, [binding])
         await self._add(s.POLICIES, await client.policies.list_policies())
 
     async def load_resources(self, client: Client) -> None:
@@ -141,7 +141,8 @@ class ClusterState:
                 continue
             items = sorted(item for item in values if self._is_exported(section, item))
             seen_namespaces.update(item.namespace for item in items)
-            document[section.name] = [section.write(values[item]) for item in items]
+            entries = document.setdefault(section.name, [])
+            entries += (section.write(values[item]) for item in items)
         if "acls" in document:
             document["acls"] = _joined_actions(document["acls"])
         is_whole_cluster = not (self._namespaces or self.is_partial)

@@ -6,21 +6,18 @@ return a `Change`, which the planner runs later or, in a dry run, checks for a `
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Hashable, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import chain, groupby
+from itertools import groupby
 
-from node.api.exchanges import sns_bindings
 from node.api.policy_rules import (
     BINDINGS_PER_COMMAND_MAX,
     STORAGE_FIELDS,
     lifts_protection,
     with_kept_controls,
 )
-from node.base.rpc.errors import RequestRefused
 from node.base.work.steps import slices
 from node.definitions.plan.planner import (
     Change,
@@ -32,7 +29,7 @@ from node.definitions.plan.planner import (
     loss_of,
     put,
 )
-from node.definitions.plan.settings import IsSelected, Settings, merged
+from node.definitions.plan.settings import IsSelected, Settings
 from node.protocols.amqp.arguments import exchange_declaration
 from quorumq import methods
 from quorumq.policies import Policies
@@ -163,59 +160,25 @@ def _changes_exchange(current: ExchangeConfig, asked: ExchangeConfig) -> bool:
 
 @dataclass(eq=False)
 class BindingKind(Kind[Binding]):
-    """An SNS subscription is identified by its topic and queue, and its attributes can change."""
+    """Every field of a binding is a part of its identity, so it is never updated."""
 
     routing: Routing
-    # What `create_all` binds for each subscription. Older nodes would not complete it themselves.
-    _completed: dict[Hashable, list[Binding]] = dataclasses.field(default_factory=dict)
-    _redrives: set[Hashable] | None = None  # the keys of the cluster's redrive bindings
     batch_size = BINDINGS_PER_COMMAND_MAX
 
     def key(self, value: Binding) -> Hashable:
-        if sns_bindings.is_subscription(value):
-            return *ends_of(value), value.routing_key, "subscription"
-        return *ends_of(value), value.routing_key, *_arguments_of(value)
+        return *ends_of(value), value.routing_key, *arguments_of(value)
 
     def limited(self, current: Binding, wanted: Binding, is_selected: IsSelected) -> Binding:
-        if not sns_bindings.is_subscription(wanted):
-            return wanted
-        arguments = merged(binding_settings(current), binding_settings(wanted), is_selected)
-        binding = deepcopy(wanted)
-        binding.ClearField("arguments")
-        binding.arguments.extend(arguments[name] for name in sorted(arguments))
-        return binding
+        return wanted
 
     async def change(self, current: Binding | None, wanted: Binding) -> Change | None:
-        if sns_bindings.is_subscription(wanted):
-            return await self._change_subscription(current, wanted)
         if current is not None:
             return None
         request = BindRequest(namespace=wanted.namespace, bindings=[wanted])
         return Change("created", partial(self.create_all, [wanted]), requests=[request])
 
-    async def _change_subscription(self, current: Binding | None, wanted: Binding) -> Change | None:
-        try:
-            bindings = sns_bindings.completed(wanted, current)
-        except RequestRefused as refused:
-            raise Conflict(f"Its {refused.error.message}") from None
-        subscription, *redrives = bindings
-        is_same = current is not None and _arguments_of(current) == _arguments_of(subscription)
-        if is_same and all([await self._has_redrive(one) for one in redrives]):
-            return None
-        self._completed[self.key(wanted)] = bindings
-        requests = [BindRequest(namespace=one.namespace, bindings=[one]) for one in bindings]
-        return put(current, subscription, partial(self.create_all, [wanted]), requests=requests)
-
-    async def _has_redrive(self, redrive: Binding) -> bool:
-        """An earlier release stored a file's RedrivePolicy without the binding that it needs."""
-        if self._redrives is None:
-            existing = filter(sns_bindings.is_redrive, await self.routing.list_bindings())
-            self._redrives = set(map(self.key, existing))
-        return self.key(redrive) in self._redrives
-
     async def create_all(self, values: Sequence[Binding]) -> None:
-        completed = chain.from_iterable(self._completed.get(self.key(one), [one]) for one in values)
-        for namespace, bindings in groupby(completed, lambda one: one.namespace):
+        for namespace, bindings in groupby(values, lambda one: one.namespace):
             for some in slices(list(bindings), BINDINGS_PER_COMMAND_MAX):
                 await self.routing.bind_many(some, namespace=namespace)
 
@@ -230,7 +193,7 @@ def binding_settings(binding: Binding) -> Settings:
     return {f"arguments.{argument.name}": argument for argument in binding.arguments}
 
 
-def _arguments_of(binding: Binding) -> list[bytes]:
+def arguments_of(binding: Binding) -> list[bytes]:
     return sorted(argument.SerializeToString() for argument in binding.arguments)
 
 

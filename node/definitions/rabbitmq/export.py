@@ -41,7 +41,7 @@ class Export(Definitions):
         if item.kind == "user":
             return item
         vhost = self.vhosts[item.namespace]
-        if item.kind == "binding":
+        if item.kind in ("binding", s.SNS_SUBSCRIPTION):
             target = value.queue or value.exchange
             return binding_item(vhost, value.source, target, value.routing_key)
         return item._replace(namespace=vhost)

@@ -11,7 +11,6 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from node.api.auth.messages import check_user_name
-from node.api.exchanges import sns_bindings
 from node.api.virtual_host_rules import LIMITS, changed_host
 from node.base.rpc.errors import RequestRefused
 from node.definitions.parse import sections as s
@@ -243,8 +242,8 @@ class _Parser:
             routing_key=key,
             arguments=arguments,
         )
-        if not sns_bindings.is_redrive(binding):  # It comes with its subscription.
-            self.export.add(s.BINDINGS, binding)
+        if section := s.section_of_binding(binding):
+            self.export.add(section, binding)
 
     def _add_policies(self, file: DefinitionsFile) -> None:
         policies = {}

@@ -41,7 +41,7 @@ def _defined_settings(content: Definitions) -> ItemSettings:
                 yield item, optional(disabled=value.is_disabled, password=value.password)
             elif section in s.RESOURCES:
                 yield item, stated_settings(value)
-            elif section is s.BINDINGS:
+            elif section in s.ROUTES:
                 yield item, binding_settings(value)
             else:
                 yield item, message_settings(value)
@@ -55,7 +55,7 @@ def _imported_settings(export: Export) -> ItemSettings:
                 yield name, message_settings(ExchangeInfo(config=value.config))
             elif section is s.QUEUES:
                 yield name, declared_settings(value.delivery.declared)
-            elif item.kind == "binding":
+            elif section in s.ROUTES:
                 # Several bindings can share a name, so each also counts as a whole.
                 yield name, binding_settings(value) | {WHOLE_ITEM: value}
             elif section is not s.USERS:

@@ -32,6 +32,7 @@ from google.protobuf.message import Message
 
 from node.api.auth.scram import ITERATIONS
 from node.definitions.parse.file import Definitions
+from node.definitions.parse.sections import SNS_SUBSCRIPTION
 from node.definitions.plan.planner import Item
 from node.definitions.standalone.file_settings import WHOLE_ITEM, ItemSettings, settings_in_file
 
@@ -133,6 +134,8 @@ class Fingerprints:
     # --- digests ---------------------------------------------------------------------------------
 
     def _item_key(self, item: Item) -> str:
+        if item.kind == SNS_SUBSCRIPTION:  # Volumes have its digest under this name.
+            item = Item("binding", item.namespace, f"{item.name} (SNS subscription)")
         return self._digest(repr(tuple(item)))
 
     def _setting_key(self, item_key: str, setting: str) -> str:
