@@ -71,9 +71,10 @@ class FileRun:
         await self._load()
         self._kinds = self._new_kinds()
         self.removals = Removals(self.file, self._state)
+        await self.removals.classify()
         self._pruned = self._items_to_prune()
         if self.file.is_complete:
-            self._check()
+            await self._check()
         for step in self._steps():
             # A real run stops after a failed step. A dry run goes on, to report every problem.
             if not (self.planner.is_dry_run or self.is_import or self.planner.is_complete):
@@ -260,7 +261,7 @@ class FileRun:
         await for_each((item for item in items if item not in topic_owners), remove, kind.at_once)
         await for_each(sorted(topic_owners), remove, kind.at_once)
 
-    def _check(self) -> None:
+    async def _check(self) -> None:
         """Refuses the definitions that conflict with others, or that refer to missing ones."""
         state = self._state
         if self._pruned and state.is_mirrored:
@@ -275,11 +276,11 @@ class FileRun:
             name: value
             for sections in (state.sections, self.file.sections)
             for section, values in sections.items()
-            for item, value in values.items()
+            async for item, value in paced(values.items())
             for name in names_of(section, item, value)
         }
         for section, values in self.file.sections.items():
-            for item, value in values.items():
+            async for item, value in paced(values.items()):
                 if not self.planner.selects(item):
                     continue
                 try:

@@ -293,6 +293,7 @@ class Planner:
         return reason is not None
 
     async def _attempt_all(self, kind: Kind[T], batch: Sequence[tuple[Item, T, Change]]) -> None:
+        await pause_if_due()
         if len(batch) == 1:
             item, _, change = batch[0]
             await self.attempt(item, change)

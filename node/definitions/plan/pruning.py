@@ -13,6 +13,7 @@ from typing import Any
 
 from node.api.exchanges import sns_bindings
 from node.api.provisioning.acl_order import includes
+from node.base.work.pace import paced, pause_if_due
 from node.definitions.parse import sections as s
 from node.definitions.parse.file import Definitions, names_of, parents_of, targets_of
 from node.definitions.plan.planner import Item
@@ -41,19 +42,23 @@ class Removals:
         self.targets: set[Item] = set()
         self.surplus: set[Item] = set()
         self.replaced: set[Item] = set()
+
+    async def classify(self) -> None:
+        """Fills the four collections."""
+        file = self._file
         if not file.is_complete:
             self._replace_permissions()
             return
         self.surplus = {
             item
             for section in file.sections
-            for item, value in state.sections[section].items()
+            async for item, value in paced(self._state.sections[section].items())
             if not file.defines(item) and self._may_prune(section, item, value)
         }
         if s.ACLS in file.sections:
-            self._classify_grants()
-        self._keep(Item("user", "", state.caller.principal), "it is the caller")
-        self._keep_what_is_needed()
+            await self._classify_grants()
+        self._keep(Item("user", "", self._state.caller.principal), "it is the caller")
+        await self._keep_what_is_needed()
 
     def _replace_permissions(self) -> None:
         """Deny entries, and grants on the cluster or on all namespaces, always stay."""
@@ -87,13 +92,13 @@ class Removals:
         queue = self._state.sections[s.QUEUES].get(item)
         return queue is not None and _is_spared(queue) and not self._file.defines(item)
 
-    def _classify_grants(self) -> None:
+    async def _classify_grants(self) -> None:
         """Sorts the cluster's allow entries that the file lacks into `replaced` and `kept`."""
         grants_by_principal = defaultdict(list)
         for entry in self._file.of(s.ACLS).values():
             if not entry.deny:
                 grants_by_principal[entry.principal].append(entry)
-        for item, entry in self._state.sections[s.ACLS].items():
+        async for item, entry in paced(self._state.sections[s.ACLS].items()):
             if self._file.defines(item) or entry.deny:
                 continue
             file_grants = grants_by_principal[entry.principal]
@@ -126,20 +131,22 @@ class Removals:
         is_managing = entry.cluster and entry.action in (ACL_ACTION_ADMIN, ACL_ACTION_ALTER)
         return is_managing and entry in self._state.caller.acls
 
-    def _keep_what_is_needed(self) -> None:
+    async def _keep_what_is_needed(self) -> None:
         """Keeps what each remaining definition depends on or sends messages to, transitively."""
         state = self._state
         definitions: dict[Item, tuple[s.Section, Any]] = {}
         items_by_name: dict[Item, Item] = {}  # A queue, for example, also goes by its topic's name.
         for section, values in state.sections.items():
-            for item, value in values.items():
+            async for item, value in paced(values.items()):
                 definitions[item] = section, value
                 items_by_name |= dict.fromkeys(names_of(section, item, value), item)
         for section, values in self._file.sections.items():
             definitions |= {item: (section, value) for item, value in values.items()}
         pending = sorted(definitions.keys() - self.surplus - self.replaced)
-        routes = _Routes(definitions, self._file, self.surplus)
+        routes = _Routes(definitions, self._file)
+        await routes.index(self.surplus)
         while pending:
+            await pause_if_due()
             item = pending.pop()
             section, value = definitions[item]
             if not self._file.defines(item) and self._ends_with_parent(section, item):
@@ -177,21 +184,22 @@ class Removals:
 class _Routes:
     """Finds the bindings without which an exchange may drop the messages that it receives."""
 
-    def __init__(
-        self, definitions: dict[Item, tuple[s.Section, Any]], file: Definitions, surplus: set[Item]
-    ) -> None:
+    def __init__(self, definitions: dict[Item, tuple[s.Section, Any]], file: Definitions) -> None:
         self._definitions = definitions
         self._file = file
         self._by_source: dict[Item, dict[Item, Binding]] = defaultdict(dict)
+        self._obsolete_keys: set[str] = set()
+
+    async def index(self, surplus: set[Item]) -> None:
         remaining_keys: set[str] = set()
         pruned_keys: set[str] = set()
-        for item, (section, value) in definitions.items():
+        async for item, (section, value) in paced(self._definitions.items()):
             if section in s.ROUTES:
                 source, _ = ends_of(value)
                 self._by_source[source][item] = value
             elif item in surplus:
                 pruned_keys.update(_routing_keys(section, value))
-            if item not in surplus and (section not in s.ROUTES or file.defines(item)):
+            if item not in surplus and (section not in s.ROUTES or self._file.defines(item)):
                 remaining_keys.update(_routing_keys(section, value))
         self._obsolete_keys = pruned_keys - remaining_keys
 

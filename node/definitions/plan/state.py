@@ -7,7 +7,7 @@ from typing import Any
 
 from node.base.rpc.paging import PAGE_SIZE_MAX
 from node.base.rpc.provisioning_methods import LIST_RESOURCES
-from node.base.work.pace import paced
+from node.base.work.pace import paced, pause_if_due
 from node.base.work.steps import slices
 from node.definitions.parse import sections as s
 from node.definitions.parse.document import Document
@@ -64,7 +64,7 @@ class ClusterState:
                     await self._add(section, await _list_access(client, section))
                 except PermissionDenied as error:
                     self.denied[section] = error
-        self._mark_automatic()
+        await self._mark_automatic()
 
     async def load_related(self, client: Client, file: Definitions) -> None:
         """Reads only what an incomplete file is compared with, which needs fewer rights and less
@@ -102,20 +102,21 @@ class ClusterState:
                 await self._add(s.section_of(s.resource_item(resource)), [resource])
 
     async def _add(self, section: s.Section, values: Iterable[Any]) -> None:
-        async for value in paced(values):
+        for value in values:
+            await pause_if_due()
             item = section.item(value)
             is_filtered = self._namespaces and item.namespace
             if not is_filtered or item.namespace in self._namespaces:
                 self.sections[section][item] = value
 
-    def _mark_automatic(self) -> None:
+    async def _mark_automatic(self) -> None:
         """Fills `automatic` with what the broker or clients manage, such as a one-off schedule.
 
         A definition whose parent is automatic, exclusive or invisible is automatic too.
         """
         regular_names: set[Item] = set()
         for section in _PARENTS_FIRST:
-            for item, value in self.sections[section].items():
+            async for item, value in paced(self.sections[section].items()):
                 # A queue's topic may be its own, and is then no definition by itself.
                 parents = () if section is s.QUEUES else parents_of(section, value)
                 has_regular_parents = all(

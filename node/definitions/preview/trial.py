@@ -7,6 +7,7 @@ from itertools import groupby
 
 from node.api.provisioning.rules import CHECKED_CALLS_MAX
 from node.base.rpc.provisioning_methods import CHECK_CALLS
+from node.base.work.pace import paced
 from node.definitions.plan.planner import Change, Item
 from node.definitions.plan.topology import ends_of
 from node.definitions.preview.ordering import planned_call
@@ -23,7 +24,8 @@ async def refused_changes(client: Client, changes: Changes) -> dict[Item, Quorum
     """Returns the reason for each planned change that the cluster would refuse."""
     refusals = {}
     effects = None  # Each request passes on the accumulated effects of the earlier batches.
-    for batch in _batches(changes):
+    calls = [planned async for planned in paced(_calls(changes))]
+    async for batch in paced(_batches(calls)):
         request = CheckCallsRequest(calls=[call for _, call in batch], effects=effects)
         response = await client.admin._call(CHECK_CALLS, request)
         effects = response.effects
@@ -34,10 +36,10 @@ async def refused_changes(client: Client, changes: Changes) -> dict[Item, Quorum
     return refusals
 
 
-def _batches(changes: Changes) -> Iterator[list[tuple[Item, PlannedCall]]]:
+def _batches(calls: Iterable[tuple[Item, PlannedCall]]) -> Iterator[list[tuple[Item, PlannedCall]]]:
     batch = []
     size = 0
-    for item, call in _by_destination(_calls(changes)):
+    for item, call in _by_destination(calls):
         batch.append((item, call))
         size += call.ByteSize()
         if len(batch) == CHECKED_CALLS_MAX or size >= _REQUEST_BYTES:
@@ -63,7 +65,7 @@ def _calls(changes: Changes) -> Iterator[tuple[Item, PlannedCall]]:
 
 
 def _by_destination(
-    calls: Iterator[tuple[Item, PlannedCall]],
+    calls: Iterable[tuple[Item, PlannedCall]],
 ) -> Iterator[tuple[Item, PlannedCall]]:
     """Sorts the new bindings, because the node counts those of one destination at a time."""
 

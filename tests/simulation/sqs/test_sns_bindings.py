@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from node.cli.framework.failures import CommandFailed
+from node.protocols.rabbitmq_json.items import InvalidDefinitions
 from quorumq import errors
 from quorumq.v1 import routing_pb2
 from tests.simulation.api.secured import caller, root, secured
@@ -57,7 +57,7 @@ async def test_a_file_states_and_updates_a_subscription(operator):
 
     policy = {"FilterPolicyScope": "MessageBody", "FilterPolicy": {"n": [1]}}
     (change,) = await operator.apply(file(RawMessageDelivery=True, **policy))
-    assert change.startswith("updated binding")
+    assert change == "updated SNS subscription t -> q"
     for number in (1, 2):
         await sns.publish("t", json.dumps({"n": number}))
     assert await sns.bodies("q") == ['{"n": 1}']
@@ -92,7 +92,7 @@ async def test_a_file_and_a_binding_are_checked_as_subscribe_is(operator):
         ({"Id": "1"}, "UUID"),
         ({"DeliveryPolicy": 1}, "must be a string"),
     ]:
-        with pytest.raises(CommandFailed, match=problem):
+        with pytest.raises(InvalidDefinitions, match=problem):
             await operator.compare(file(**attributes))
         with pytest.raises(errors.InvalidRequest, match=problem):
             await routing.bind("t", queue="q", arguments=arguments(**attributes))
