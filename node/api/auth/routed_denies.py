@@ -303,11 +303,11 @@ class RoutedDenies:
             return catalog.bindings_to_queue(endpoint.resource).values()
         queues = catalog.bindable_subscriptions(topic.number)
         bound = (one for row in queues for one in catalog.bindings_to(row).values())
-        # An SNS subscription knows its queue only by name.
+        # A binding that outlives its queue knows it only by name.
         objects = catalog.objects_of_topic(topic.topic_id)
         keys = dict.fromkeys((topic.name, *(row.name for row in objects if row.kind == QUEUE_KIND)))
         named = (one for key in keys for one in catalog.bindings_to_queue(key).values())
-        return chain(bound, (one for one in named if one.sns_attributes))
+        return chain(bound, (one for one in named if one.outlives_queue))
 
     def _is_keyed(self, binding: StoredBinding) -> bool:
         """Returns whether the binding's exchange routes by the routing key."""

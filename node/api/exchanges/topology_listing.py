@@ -258,6 +258,6 @@ def may_see_binding(core: RoutingCore, row: StoredBinding, context: RequestConte
     if not row.queue_key:
         return may_see(context, row.namespace, row.destination)
     queue = core.router.queue(row.queue_key)
-    if queue is None and row.sns_attributes:
+    if queue is None and row.outlives_queue:
         return context.has(Permission(Action.DESCRIBE, row.queue_key))
     return queue is not None and context.has(describe_right(queue))

@@ -270,7 +270,7 @@ class RoutingTopology:
         self, dropped: Sequence[StoredBinding], added: Sequence[StoredBinding]
     ) -> r.AddBindings | None:
         rows = tuple(map(self._checked_binding, added))
-        unnumbered = (row for row in rows if not (row.subscription_id or row.sns_attributes))
+        unnumbered = (row for row in rows if not (row.subscription_id or row.outlives_queue))
         keys = (row.queue_key for row in unnumbered if row.queue_key)
         objects = tuple(self._catalog.objects[QUEUE_KIND, key].number for key in keys)
         replaced = tuple(row.number for row in dropped)
@@ -282,7 +282,7 @@ class RoutingTopology:
         source = self._existing(row.namespace, row.source)
         check_binding(source.kind, row)
         changes.check_source(source, row)
-        if row.sns_attributes:
+        if row.outlives_queue:
             return row  # Its queue need not exist.
         if not row.queue_key:
             self._existing(row.namespace, row.destination)

@@ -147,7 +147,7 @@ def _find_binding(tables: RoutingTables, *key: str) -> StoredBinding | None:
 
 
 def _is_binding_definition(row: StoredBinding) -> bool:
-    return not row.queue_key or bool(row.sns_attributes)
+    return not row.queue_key or row.outlives_queue
 
 
 def _binding_parents(tables: RoutingTables, row: StoredBinding) -> list[object]:

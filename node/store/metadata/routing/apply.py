@@ -198,7 +198,7 @@ def _has_exchanges(
 
 def _has_queue(tables: RoutingTables, row: StoredBinding, objects: Collection[int]) -> bool:
     """Returns whether the binding's key still names the queue that its proposer meant."""
-    if not row.queue_key or row.sns_attributes:
+    if not row.queue_key or row.outlives_queue:
         return True
     stored = tables.objects.get((QUEUE_KIND, row.queue_key))
     if stored is not None:

@@ -109,8 +109,7 @@ class StoredBinding:
 
     `destination` is the name that clients use. A queue in a node's memory has no subscription.
 
-    A binding with `sns_attributes` belongs to an SNS subscription. It leads to whichever queue has
-    the key, so it has no `subscription_id` either, and it stays when that queue is deleted.
+    A binding with `sns_attributes` belongs to an SNS subscription.
     """
 
     number: int = 0
@@ -127,6 +126,12 @@ class StoredBinding:
     def identity(self) -> BindingIdentity:
         target = self.destination, self.queue_key
         return self.namespace, self.source, *target, self.routing_key, self.arguments
+
+    @property
+    def outlives_queue(self) -> bool:
+        """Whether it leads to whichever queue has the key, if any. Such a binding has no
+        `subscription_id`, and it stays when the queue is deleted."""
+        return bool(self.sns_attributes)
 
     @property
     def size_bytes(self) -> int:

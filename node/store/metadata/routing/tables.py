@@ -109,7 +109,7 @@ class RoutingTables(SecurityTables):
 
     def bindings_dropped_with(self, key: str) -> Iterator[StoredBinding]:
         """Yields the bindings to a queue that do not outlive it."""
-        return (row for row in self.bindings_to_queue(key).values() if not row.sns_attributes)
+        return (row for row in self.bindings_to_queue(key).values() if not row.outlives_queue)
 
     def bindings_to(self, row: Subscription) -> Mapping[int, StoredBinding]:
         return self._by_subscription.get(row.subscription_id, _NONE)
