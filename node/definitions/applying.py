@@ -37,7 +37,6 @@ from node.definitions.plan.sns_subscriptions import SnsSubscriptionKind
 from node.definitions.plan.state import ClusterState, is_predeclared
 from node.definitions.plan.topology import BindingKind, ExchangeKind, ends_of, lifting_conflict
 from node.definitions.plan.virtual_hosts import VirtualHostKind, lowers_queue_limit
-from node.definitions.preview.ordering import schedule_changes
 from node.messaging.routing.arguments import check_match_mode, stored_arguments
 from node.messaging.routing.hashing import check_weight
 from node.store.metadata.routing.model import PREDECLARED
@@ -80,8 +79,6 @@ class FileRun:
             if not (self.planner.is_dry_run or self.is_import or self.planner.is_complete):
                 return
             await step()
-        if self.planner.is_dry_run:
-            await schedule_changes(self.client.routing, self.planner)
 
     async def _load(self) -> None:
         self._state = ClusterState(self.file.namespaces)

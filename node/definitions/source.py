@@ -1,6 +1,7 @@
 """Compares or applies a definitions file, in quorumq's format or as exported by RabbitMQ.
 
-`compare` makes a dry run, the *trial*. The caller confirms its losses, and passes it to `apply`.
+`parse` checks the file. `compare` plans the changes in a dry run and previews them, which yields
+the *trial*. The caller confirms its losses, and passes it to `apply`. See README.md.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from node.definitions.plan.planner import (
     Selection,
     everything,
 )
+from node.definitions.preview.ordering import schedule_changes
 from node.definitions.preview.trial import refused_changes
 from node.definitions.rabbitmq.definitions import FILE_BYTES_MAX, DefinitionsFile, is_export
 from node.definitions.rabbitmq.export import Export
@@ -158,7 +160,7 @@ class DefinitionsSource:
             )
             run = FileRun(client, file, planner, self.prunes, is_import=self.is_import)
             await run.run()
-            refused = await refused_changes(client, planner.changes)
+            refused = await _preview(client, planner)
             losses = {item: loss for item, loss in planner.losses if item not in left_out}
             if self.is_import and refused:
                 left_out.update(refused)
@@ -233,6 +235,12 @@ class DefinitionsSource:
         if item in self.content.lines:
             return f"{self.name}: line {self.content.lines[item]}: {label(item)}"
         return label(item)
+
+
+async def _preview(client: Client, plan: Planner) -> dict[Item, QuorumqError]:
+    """Gives a plan its order and its losses, and returns what the cluster would refuse."""
+    await schedule_changes(client.routing, plan)
+    return await refused_changes(client, plan.changes)
 
 
 def _depends_on_nodes(error: Exception) -> bool:
