@@ -35,6 +35,8 @@ class Folding:
         self._obstacles = obstacles
         self._findings = export.findings
         self._folded: set[Item] = set()
+        # Each is reported once, or a small file could yield millions of findings.
+        self._unmatchable: set[Item] = set()
         self._reasons: dict[str, str] = {}  # Why the policies of a virtual host are folded.
         self._ranked: dict[str, list[ExportedPolicy]] = defaultdict(list)  # by virtual host
 
@@ -129,8 +131,10 @@ class Folding:
         try:
             return exported.matches(item.name)
         except TooManySteps:
-            problem = f"The pattern of {exported.item.name} needs too many steps for this name."
-            self._findings.lacks(item, problem, "Anchor or simplify it, and import again.")
+            if item not in self._unmatchable:
+                self._unmatchable.add(item)
+                problem = f"The pattern of {exported.item.name} needs too many steps for this name."
+                self._findings.lacks(item, problem, "Anchor or simplify it, and import again.")
             return False
 
 
