@@ -37,6 +37,7 @@ from node.delivery.queue.receipts import subscription_of
 from node.delivery.queue.session.consume_session import ConsumeSession
 from node.delivery.queue.session.fetcher import LEASING_MAX, QueueFetcher
 from node.delivery.queue.session.node_link import LinkStream
+from node.delivery.queue.session.partition_pulls import PartitionPulls
 from node.delivery.queue.session.pull import PullService
 from node.delivery.queue.session.session_services import SessionServices
 from node.delivery.queue.session.settlements import SettlementForwarder
@@ -117,9 +118,9 @@ class ConsumeService:
         self._sessions = SessionServices(
             router, self._settling, self._open_link, draining, self._heartbeats, self._pools, pauses
         )
-        self._pulling = PullService(router, self.dispatchers, self._pools, tasks, draining, pauses)
-        leasing = asyncio.Semaphore(LEASING_MAX)
-        self._new_fetcher = partial(QueueFetcher, self._pulling, self._settling, leasing)
+        self._pulls = PartitionPulls(router, self.dispatchers, tasks, pauses)
+        self._pulling = PullService(self._pulls, self._pools, tasks, draining)
+        self._leasing = asyncio.Semaphore(LEASING_MAX)
         self.owners = PartitionOwners(
             router, tasks, self.dispatchers.growth_order, self.dispatchers.timeouts
         )
@@ -286,7 +287,10 @@ class ConsumeService:
 
     def fetcher(self, caller: str, consumer_name: str) -> QueueFetcher:
         """Returns what leases and settles records for one member of a Kafka share group."""
-        return self._new_fetcher(caller, new_session_id(self._random)[:12], consumer_name)
+        nonce = new_session_id(self._random)[:12]
+        return QueueFetcher(
+            self._pulls, self._pools, self._settling, self._leasing, caller, nonce, consumer_name
+        )
 
     # --- lookups ---------------------------------------------------------------------------------
 

@@ -6,7 +6,7 @@ A fetch has three steps:
   report as ready.
 - It *claims* some of these, so that the pool does not offer them to other fetches. A claim is only
   a count on this node.
-- It leases them with an ordinary pull from each claimed partition (pull.py).
+- It leases them with an ordinary pull from each claimed partition (partition_pulls.py).
 
 Reports leave two gaps. They show no errors, so the fetcher also sends each leader a periodic
 *probe*, which asks for records without leasing any. And a queue at its limit of leased records
@@ -43,14 +43,11 @@ from node.delivery.queue.session.held_ranges import (
     cut_from,
     settle_request,
 )
-from node.delivery.queue.session.pull import (
-    ANSWER_BYTES_MAX,
-    RECORDS_MAX,
-    PullService,
-    sessions_of,
-)
+from node.delivery.queue.session.partition_pulls import PartitionPulls
+from node.delivery.queue.session.pull import ANSWER_BYTES_MAX, RECORDS_MAX, sessions_of
 from node.delivery.queue.session.settlement_plan import RANGES_MAX, SettlementPlan
 from node.delivery.queue.session.settlements import SettlementForwarder
+from node.delivery.queue.session.supply_feed import DemandPools
 from node.log.read.request import MESSAGE_BYTES_MAX
 from node.partition.queues.update import SettlementOutcome
 from node.store.metadata.topics.model import Topic
@@ -179,7 +176,8 @@ class QueueFetcher:
     earlier fetchers of that name hold there, since their node may have failed.
     """
 
-    pulls: PullService
+    pulls: PartitionPulls
+    pools: DemandPools
     settling: SettlementForwarder
     leasing: asyncio.Semaphore  # All fetchers of the node share it.
     caller: str
@@ -255,7 +253,7 @@ class QueueFetcher:
         waiters = _Waiters()
         async for subscription_id, wanted in paced(queues[first:] + queues[:first]):
             topic = next(iter(wanted.values())).topic
-            pool = self.pulls.pools.join(topic, subscription_id, list(wanted))
+            pool = self.pools.join(topic, subscription_id, list(wanted))
             waiter = _QueueWaiter(self._prefix, joined.enter_context(pool), wanted)
             waiters[subscription_id] = waiter
         return waiters
