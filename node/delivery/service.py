@@ -19,7 +19,8 @@ from node.delivery.consumer_stream import ConsumerStream, SessionRequest
 from node.delivery.dead_letters.check import DeadLetterCheck
 from node.delivery.dead_letters.mover import DeadLetterMover
 from node.delivery.dead_letters.redrive_coordinator import AdmitRedrive, RedriveCoordinator
-from node.delivery.dead_letters.redriver import Redriver, ReplaceBody
+from node.delivery.dead_letters.redrive_plan import ReplaceBody
+from node.delivery.dead_letters.redriver import Redriver
 from node.delivery.idle_subscriptions import IdleSubscriptions
 from node.delivery.liveness.heartbeats import NodeHeartbeats
 from node.delivery.liveness.timeouts import NODE_HEARTBEAT

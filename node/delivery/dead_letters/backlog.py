@@ -1,7 +1,7 @@
 """Finds and copies the records that a move takes from a queue's backlog.
 
 A move sees a queue as `record browse` does, so it takes nothing that the queue's filter excludes or
-that is addressed to another queue. redriver.py transfers what it finds.
+that is addressed to another queue. redrive_sources.py chooses among what it finds.
 """
 
 from __future__ import annotations

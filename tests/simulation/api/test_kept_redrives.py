@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from node.delivery.dead_letters import redriver
+from node.delivery.dead_letters import redrive_sources
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.api.adapters import with_api
@@ -70,7 +70,7 @@ async def test_letters_can_move_to_another_queue(cluster):
 @pytest.mark.parametrize("seed", range(4))
 @with_api(nodes=3)
 async def test_a_redrive_survives_the_death_of_its_leader(cluster, *, seed, monkeypatch):
-    monkeypatch.setattr(redriver, "_STEP_RECORDS", 2)
+    monkeypatch.setattr(redrive_sources, "_STEP_RECORDS", 2)
     queue = await keeping(await declared(cluster), 40)
     leader = queue.avoid_leader()
     operation = await begin(queue)

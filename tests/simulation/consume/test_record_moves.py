@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from node.delivery.dead_letters import redriver
+from node.delivery.dead_letters import redrive_sources
 from node.partition.commands import UNSTAMPED, Redrive
 from node.partition.queues.redrives import Redrives
 from quorumq.errors import InvalidRequest, NotFound
@@ -188,7 +188,7 @@ async def test_a_redrive_corrects_one_dead_letter(cluster, client, *, target):
 @pytest.mark.parametrize("is_ordered", [False, True])
 @with_client(nodes=3)
 async def test_a_busy_consumer_gets_only_what_stays(cluster, client, *, is_ordered, monkeypatch):
-    monkeypatch.setattr(redriver, "_STEP_RECORDS", 3)
+    monkeypatch.setattr(redrive_sources, "_STEP_RECORDS", 3)
     sent = await orders(client, 200, workers={"ordered_by_key": is_ordered})
     operation = await client.admin._start_redrive(move_request(max_records=60))
     processed = []
@@ -205,7 +205,7 @@ async def test_a_busy_consumer_gets_only_what_stays(cluster, client, *, is_order
 @pytest.mark.parametrize("topic", ["orders", "slow"])
 @with_client(nodes=3)
 async def test_a_move_survives_the_death_of_a_leader(cluster, client, *, topic, monkeypatch):
-    monkeypatch.setattr(redriver, "_STEP_RECORDS", 1)
+    monkeypatch.setattr(redrive_sources, "_STEP_RECORDS", 1)
     sent = await orders(client, 30, prefers_shared=False)
     catalog = cluster.brokers()[0].catalog
     groups = {
