@@ -8,6 +8,8 @@
     pages.py                          reads and changes the pages of one group
     catalog.py, catalog_pages.py      make the controller's replica usable
     partition.py                      does so for a partition
+    partition_remains.py              finds out which of its records are readable
+    partition_replay.py               applies its surviving entries across the gaps
     shared_group.py, instance.py      do so for a shared group, one partition at a time
     mirrors.py                        handles the commands and the catalog pages of mirrors
     unknown_groups.py                 adds the stored groups that the catalog has lost to it

@@ -18,7 +18,7 @@ from node.store.replica import codec
 from node.store.replica.atomic_entries import first_refusal
 from node.store.replica.shared_entries import command_at, decode_entry
 from node.store.salvage.instance import FIRST_VERSION, GroupLog, StoredInstance
-from node.store.salvage.partition import restored
+from node.store.salvage.partition_remains import restored
 from node.v1.shared_pb2 import InstanceCommands
 
 

@@ -23,7 +23,8 @@ from node.store.metadata.shared.model import instance_id, slot_of_instance
 from node.store.metadata.topics.model import Topic
 from node.store.salvage.catalog import SalvagedCatalog
 from node.store.salvage.losses import LossReport, PartitionEnd, PartitionEnds
-from node.store.salvage.partition import is_whole, salvage_partition, surviving_end
+from node.store.salvage.partition import salvage_partition
+from node.store.salvage.partition_remains import is_whole, surviving_end
 from node.store.salvage.replica import StoredReplica
 from node.store.salvage.shared_group import StoredSharedGroup
 from node.store.salvage.spare_entries import SpareEntries

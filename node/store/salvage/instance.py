@@ -43,7 +43,8 @@ from node.store.replica.retained_entries import Reference
 from node.store.replica.rows import row_bytes, row_start_bytes
 from node.store.replica.shared_entries import command_in
 from node.store.salvage.pages import StoredPages
-from node.store.salvage.partition import missing_records, restored, row_of
+from node.store.salvage.partition_remains import missing_records, restored
+from node.store.salvage.partition_replay import row_of
 from node.store.salvage.replica import StoredReplica
 from node.store.storage import keys
 from node.store.storage.record_index import RecordRow

@@ -30,7 +30,8 @@ from node.store.replica.store import is_recovery
 from node.store.salvage.atomic_entries import note_aborted_entries
 from node.store.salvage.instance import FIRST_VERSION, GroupLog, Logged, StoredInstance
 from node.store.salvage.pages import StoredPages
-from node.store.salvage.partition import PartitionLoss, restored, salvage_partition
+from node.store.salvage.partition import PartitionLoss, salvage_partition
+from node.store.salvage.partition_remains import restored
 from node.store.salvage.references import mend_references, references_of
 from node.store.salvage.replica import StoredReplica, discard_staged_entries
 from node.store.storage import keys

@@ -22,7 +22,7 @@ from cluster.interfaces import Engine
 from node.store.metadata.shared.model import FIRST_INSTANCE_ID, topic_of_instance
 from node.store.salvage.catalog import SalvagedCatalog
 from node.store.salvage.losses import LossReport
-from node.store.salvage.partition import has_appends
+from node.store.salvage.partition_remains import has_appends
 from node.store.salvage.replica import StoredReplica
 from node.store.salvage.shared_group import StoredSharedGroup, is_shared_group
 from node.store.storage import keys

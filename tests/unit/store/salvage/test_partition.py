@@ -6,7 +6,8 @@ import pytest
 
 from cluster.features import MACHINE_VERSION
 from node.partition import commands as c
-from node.store.salvage.partition import is_whole, salvage_partition
+from node.store.salvage.partition import salvage_partition
+from node.store.salvage.partition_remains import is_whole
 from node.store.salvage.replica import StoredReplica
 from node.store.storage import keys
 from tests.unit.store.replica.harness import GROUP

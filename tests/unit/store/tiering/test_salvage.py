@@ -3,7 +3,8 @@
 import pytest
 
 from cluster import features
-from node.store.salvage.partition import is_whole, salvage_partition
+from node.store.salvage.partition import salvage_partition
+from node.store.salvage.partition_remains import is_whole
 from node.store.salvage.replica import StoredReplica
 from node.store.salvage.shared_group import is_shared_group
 from node.store.storage import keys
