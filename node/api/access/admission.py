@@ -4,7 +4,7 @@ The APIs wrap their services with `query`, `change` or `download`. Each of these
 which identifies the caller and returns a Ticket, and `authorize`, which applies the call's rules.
 
 A *review* checks a ticket again after rights or credentials have changed, and revokes it if they no
-longer suffice. *Forwards* are routes that deny entries follow; see node/api/auth/forwards.py.
+longer suffice. *Forwards* are routes that deny entries follow; see node/api/auth/forwards/.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from node.api.access.ticket import Ticket
 from node.api.auth.audit import AuditLog
 from node.api.auth.authenticator import GROUPS_CHANGED, Authenticator, unless_outdated
 from node.api.auth.credentials import Origin, Password, ScramProof, SignedRequest
-from node.api.auth.forwards import forwards_of
+from node.api.auth.forwards.index import forwards_of
 from node.api.auth.mirrored_rights import StandbyAuthorizer
 from node.api.auth.options import AuthMode, SecurityOptions
 from node.api.auth.permissions import ANONYMOUS, AuthMethod, Permission, Principal

@@ -17,7 +17,7 @@ from functools import cached_property
 
 from node.api.auth import channel_rules, server_named
 from node.api.auth.deny_rules import DenyRules
-from node.api.auth.forwards import forwards_of
+from node.api.auth.forwards.index import forwards_of
 from node.api.auth.permissions import ALL_TOPICS, Action, Channel, Permission, Principal
 from node.api.auth.routed_denies import RoutedDenies
 from node.api.auth.rule_index import RuleIndex

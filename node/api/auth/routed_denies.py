@@ -7,7 +7,7 @@ exist are covered by the *denied sources* that source_recorder.py has stored in 
 
 An *inbound* mapping passes MQTT messages to a topic or exchange, and an *outbound* mapping
 publishes records to MQTT. A *forward* is a route that is not a binding, such as that of a queue's
-dead letters or to an alternate exchange (forwards.py).
+dead letters or to an alternate exchange (forwards/).
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from itertools import chain, zip_longest
 from typing import NamedTuple
 
 from node.api.auth.deny_rules import FORWARDING_BINDINGS_MAX, DenyRules
-from node.api.auth.forwards import (
+from node.api.auth.forwards.endpoints import (
     Arrival,
     Endpoint,
     Forward,
     destination_of,
     exchange_endpoint,
-    forwards_of,
     topic_endpoint,
 )
+from node.api.auth.forwards.index import forwards_of
 from node.api.auth.permissions import Action, Channel, Permission
 from node.base.filters.topic_filters import overlaps
 from node.base.work.steps import Steps
@@ -121,7 +121,7 @@ class RoutedDenies:
     def following(self, arrival: Arrival) -> Steps[list[Arrival]]:
         """Returns where messages can go next."""
         endpoint, key = arrival
-        forwards = forwards_of(self._catalog).leaving(endpoint)
+        forwards = forwards_of(self._catalog).table.leaving(endpoint)
         found = [Arrival(one.target, one.routing_key) for one in forwards]
         if endpoint.is_exchange:
             for binding in list(
@@ -178,7 +178,7 @@ class RoutedDenies:
             is_new = (endpoint, step.is_outbound) not in seen
             # An endpoint is visited again through another binding, which may let other forwards or
             # mappings pass. Without those, there is nothing more to find.
-            if binding and not (is_new or inbound or forwards.leading_to(endpoint)):
+            if binding and not (is_new or inbound or forwards.table.leading_to(endpoint)):
                 continue
             keys = self._routing_keys(endpoint, binding)
             cost += max(1, len(inbound) + len(keys))
@@ -211,7 +211,7 @@ class RoutedDenies:
         self, endpoint: Endpoint, binding: StoredBinding | None
     ) -> Collection[str | None]:
         """Returns the keys of the forwards to an endpoint that the binding might take."""
-        by_key = forwards_of(self._catalog).leading_to(endpoint)
+        by_key = forwards_of(self._catalog).table.leading_to(endpoint)
         if not by_key or binding is None or not self._is_keyed(binding):
             return by_key.keys()
         if "*" in binding.routing_key or "#" in binding.routing_key:
@@ -222,7 +222,7 @@ class RoutedDenies:
         self, step: _Step, keys: Iterable[str | None], seen: set[object]
     ) -> Iterator[_Step]:
         """Yields the queues and exchanges that forward to an endpoint with one of these keys."""
-        by_key = forwards_of(self._catalog).leading_to(step.endpoint)
+        by_key = forwards_of(self._catalog).table.leading_to(step.endpoint)
         binding = step.route if isinstance(step.route, StoredBinding) else None
         for key in keys:
             if key and binding and self._is_keyed(binding) and not _may_match(binding, key):
@@ -250,7 +250,7 @@ class RoutedDenies:
         # Forwards name a queue, whose topic can have another name.
         for row in catalog.objects_of_topic(topic.topic_id):
             is_alias = row.kind == QUEUE_KIND and row.name != topic.name
-            if is_alias and forwards.leading_to(alias := topic_endpoint(row.name)):
+            if is_alias and forwards.table.leading_to(alias := topic_endpoint(row.name)):
                 yield _Step(alias, None, step.is_outbound)
         # A mapping out of an exchange collects its messages in a topic.
         mapping = outbound.get(topic.topic_id)

@@ -4,7 +4,7 @@ A *denied source* is a resource on which `consume` is denied, and whose messages
 the topic. The messages stay in the topic after the route is removed, so RoutedDenies needs this
 record to keep refusing them.
 
-The ForwardIndex (forwards.py) tracks the routes. An *arrival* stands for messages that reach an
+The ForwardIndex (forwards/) tracks the routes. An *arrival* stands for messages that reach an
 endpoint. The index collects in `unrecorded` the arrivals whose sources may have changed, and each
 *round* of this recorder works those off.
 
@@ -23,7 +23,8 @@ from cluster.controller import commands as c
 from cluster.controller.model import OperationKind
 from cluster.interfaces import StorageError
 from node.api.auth.deny_rules import DenyRules
-from node.api.auth.forwards import Arrival, Endpoint, ForwardIndex, forwards_of, topic_endpoint
+from node.api.auth.forwards.endpoints import Arrival, Endpoint, topic_endpoint
+from node.api.auth.forwards.index import ForwardIndex, forwards_of
 from node.api.auth.permissions import ALL_SUBSCRIPTIONS, Action, Permission
 from node.api.auth.routed_denies import RoutedDenies
 from node.base.background.timing import RETRY_S, backoff_s
@@ -251,8 +252,7 @@ class SourceRecorder:
         if topic is not None:
             additions.setdefault(sources, []).append(topic.topic_id)
         elif queue is not None and not queue.topic_id:
-            forwards.exclusive_sources[queue.number] = sources
-            forwards.changes += 1
+            forwards.record_exclusive_sources(queue, sources)
         return True
 
     async def _record_redrive(self, command: c.StartOperation, deadline: Deadline) -> None:

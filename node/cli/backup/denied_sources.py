@@ -12,7 +12,8 @@ from dataclasses import replace
 
 from cluster.controller.model import Counters
 from node.api.auth.deny_rules import DenyRules, unreadable_patterns
-from node.api.auth.forwards import forwards_of, topic_endpoint
+from node.api.auth.forwards.endpoints import topic_endpoint
+from node.api.auth.forwards.index import forwards_of
 from node.api.auth.routed_denies import RoutedDenies
 from node.base.work.steps import completed
 from node.cli.backup.calls import ClusterCatalog

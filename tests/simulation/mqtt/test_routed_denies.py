@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from node.api.auth import forwards, routed_denies
+from node.api.auth import routed_denies
+from node.api.auth.forwards import index as forward_index
 from quorumq.v1 import admin_pb2, mqtt_pb2, policies_pb2, queues_pb2, routing_pb2
 from tests.simulation.api.secured import caller, refused, root
 from tests.simulation.mqtt.routed import bind, check, exchange, pull, queue, to_queue
@@ -173,8 +174,8 @@ def test_many_denied_queues_neither_hide_a_target_nor_close_other_queues(monkeyp
                 node.broker.catalog.route_index = None  # A restart does that.
             await check(site, **expected)
 
-    monkeypatch.setattr(forwards, "_STEPS_PER_TURN", 1)
-    monkeypatch.setattr(forwards, "_NAMES_PER_LISTING", 2)
+    monkeypatch.setattr(forward_index, "_STEPS_PER_TURN", 1)
+    monkeypatch.setattr(forward_index, "_NAMES_PER_LISTING", 2)
     monkeypatch.setattr(routed_denies, "FORWARDING_BINDINGS_MAX", 5)
     with_mqtt_users.run(scenario)
 

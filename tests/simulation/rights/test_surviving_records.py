@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from node.api.auth import forwards
+from node.api.auth.forwards import index as forward_index
 from node.api.auth.permissions import Action
 from node.api.queues.consuming import Disposition
 from node.cli.backup import small_topics
@@ -72,7 +72,7 @@ async def test_a_queue_stays_closed_without_its_route(site, *, shared, nodes):
 
 @with_mqtt_users(nodes=1)
 async def test_such_a_queue_closes_its_later_targets_after_a_restart(site, *, monkeypatch):
-    monkeypatch.setattr(forwards, "_STEPS_PER_TURN", 1)
+    monkeypatch.setattr(forward_index, "_STEPS_PER_TURN", 1)
     await site.user("ann", "consume default/*")
     await queue(site, "tap", dead_letter_exchange="amq.direct")
     await bind(site, "amq.fanout", queue="tap")

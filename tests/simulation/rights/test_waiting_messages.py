@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from node.api.auth import forwards
+from node.api.auth.forwards import index as forward_index
 from node.protocols.activemq.destinations.errors import Problem
 from quorumq.v1 import mqtt_pb2, routing_pb2
 from tests.simulation.api.secured import root
@@ -62,7 +62,7 @@ async def test_mqtt_deliveries_wait_until_the_node_has_followed_the_deny_entries
     for client in ann, device:
         await client.subscribe("#")
     with monkeypatch.context() as stalled:
-        stalled.setattr(forwards, "_STEPS_PER_TURN", 0)
+        stalled.setattr(forward_index, "_STEPS_PER_TURN", 0)
         site.cluster.brokers()[0].catalog.route_index = None  # Loading a checkpoint does that.
         await queue(site, "pay", message_ttl_ms=1, **to_queue("dead"))
         request = routing_pb2.PublishRequest(records=[{"subject": "pay"}])

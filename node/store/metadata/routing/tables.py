@@ -72,7 +72,7 @@ class RoutingTables(SecurityTables):
         self.binding_indexes: dict[tuple[str, str], BindingIndex] = {}
         bindings.follow(self._binding_changed)
         exchanges.follow(self._exchange_changed)
-        self.route_index: RouteIndex | None = None  # set by api/auth/forwards.py on first use
+        self.route_index: RouteIndex | None = None  # set by api/auth/forwards/ on first use
         self.filters = FilterIndex(self.pages)
 
     def _exchange_changed(self, old: StoredExchange | None, new: StoredExchange | None) -> None:
