@@ -1,25 +1,30 @@
-"""Runs one Redis connection.
+"""Runs one Redis connection, and decides when each of its commands may start.
 
-Replies leave in the order of the commands. Consecutive XADDs or PUBLISHes run together, and so do
-consecutive XACKs or XDELs of different ids. Any other command waits for all earlier replies, so it
-sees their effects. A reply also follows the Pub/Sub messages that arrived before its command.
+Redis runs a client's commands one after another, and clients rely on that when they send many at
+once. Here most commands take a Raft round, so strictly serial execution would make a pipeline slow.
+Commands therefore run together where a client cannot tell the difference:
 
-Consecutive plain XADDs for one key form a batch with one future. An "exclusive" command keeps
-all later commands from starting.
+    XADD s * n 1     starts
+    XADD s * n 2     starts at once, because entries are queued in order (pipelined_adds.py)
+    XLEN s           waits for both replies, so it counts both entries
+    XACK s g 1-0     waits for the reply to XLEN
+    XACK s g 2-0     starts with the first XACK, because it names another entry
+
+Only consecutive commands of one kind overlap: XADDs, PUBLISHes, or XACKs or XDELs of different ids.
+Replies leave in the order of the commands (running_commands.py). A reply also follows the Pub/Sub
+messages that arrived before its command.
+
+Every event that may let a command start calls `advance`: new input, a reply, or room for output.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
-from collections.abc import Coroutine, Iterator, Sequence
+from collections.abc import Iterator
 from itertools import islice
-from math import ceil
-from typing import Any
 
 from node.api.admin.connections.model import ConsumerState
 from node.api.auth.credentials import Credentials
-from node.api.topics.publishing import REQUEST_BYTES
 from node.base.rpc.errors import RequestRefused
 from node.protocols.connection.client import ClientConnection
 from node.protocols.connection.login import Login
@@ -27,21 +32,19 @@ from node.protocols.connection.reservations import LARGE_BODY_BYTES
 from node.protocols.connection.server import ProtocolServer
 from node.protocols.redis import pubsub, transactions
 from node.protocols.redis.command import Command, find_command
-from node.protocols.redis.entry_adding import (
-    BatchReplies,
-    add_again,
-    has_missed_stream,
-    must_follow_replies,
-    queue_xadd,
-    start_batch,
-    start_xadd,
-)
-from node.protocols.redis.entry_ids import parse_id
 from node.protocols.redis.handlers import CommandError, Reply
-from node.protocols.redis.parser import COMMAND_BYTES_MAX, CommandParser, ProtocolError, size_of
-from node.protocols.redis.replies import encode, error_text
+from node.protocols.redis.parser import COMMAND_BYTES_MAX, CommandParser, ProtocolError
+from node.protocols.redis.pipelined_adds import PipelinedAdds
+from node.protocols.redis.reply_writer import ReplyWriter
+from node.protocols.redis.running_commands import (
+    MUST_WAIT,
+    NO_REPLY,
+    STARTED,
+    RunningCommands,
+    Start,
+    ids_of,
+)
 from node.protocols.redis.session import (
-    LARGE_INPUT_BYTES,
     ClientSession,
     SharedBySessions,
     as_reply,
@@ -51,20 +54,13 @@ from quorumq.v1.connections_pb2 import CONSUMER_KIND_PUSH
 LOGIN_S_MAX = 30.0
 # Many clients send a whole pipeline before they read, so commands continue up to this backlog.
 UNREAD_BYTES_MAX = 32 << 20
-ADDS_IN_FLIGHT_MAX = 8_192
 LISTED_SUBSCRIPTIONS_MAX = 1_000
-_OTHERS_IN_FLIGHT_MAX = 256
-_OVERLAPPING_IDS_MAX = 4_096
+_PUBLISHES_IN_FLIGHT_MAX = 8_192
 _COMMANDS_PER_TURN = 1_024
 _SINGLE_WEIGHT = 3  # the share of a turn that a command takes, where an XADD in a batch takes 1
 _READ_AHEAD_BYTES = 64 << 10  # Reading goes on behind a blocked command, to notice a disconnect.
-_JOINED_BYTES_MAX = 4 << 20
-_FIRST_ID_AT = {"xack": 3, "xdel": 2}  # the index of the first entry id in a request
-_PUBLISHING_COMMANDS = ("exec", *pubsub.PUBLISHING)
-_XADD_NAMES = (b"XADD", b"xadd")
 _HTTP_WORDS = (b"post", b"host:")
 _LOGIN_OPERATION = "RedisConnect"
-_NO_REPLY = object()
 
 
 class RedisConnection(ClientConnection):
@@ -77,16 +73,9 @@ class RedisConnection(ClientConnection):
         super().__init__(server, self._commands, _LOGIN_OPERATION)
         self.session = ClientSession(self, shared)
         self._table = shared.table
-        self._xadd = shared.table[b"XADD"]
-        self._counted = server.counted
-        self._replies: deque[asyncio.Future[Reply]] = deque()
-        self._running: Command | None = None  # All of `_replies` belong to this command.
-        self._is_exclusive = False  # No other command may start.
-        self._running_ids: set[tuple[bytes, int]] = set()  # (key, id) of running XACKs or XDELs
-        self._further_adds = 0  # XADDs in flight beyond the first of each batch
-        # The XADD requests of each pending reply, to be repeated if their stream has expired.
-        self._adds: dict[asyncio.Future[Reply], list[list[bytes]]] = {}
-        self._window = server.node.api.publisher.new_window(self.activity)
+        self._writer = ReplyWriter(self.session)
+        self._running = RunningCommands(self.session, self._commands, self._writer, self.advance)
+        self._adds = PipelinedAdds(self.session, self._running, self.activity)
         self._has_eof = False
         self.expect_login(LOGIN_S_MAX)
 
@@ -108,10 +97,10 @@ class RedisConnection(ClientConnection):
         intake = self.intake
         if self.server.is_stopping and self.ending is None:  # It has only just connected.
             intake.discard()
-        is_waiting = intake.is_paused if intake.is_stopped else self._start_commands()
+        is_waiting = intake.is_paused if intake.is_stopped else self._start_commands() is MUST_WAIT
         if self._is_wait_abandoned():
-            self._cancel_running()
-        if not self._replies:
+            self._running.cancel()
+        if not self._running.count:
             if self.is_lost and (intake.is_discarding or not is_waiting):
                 intake.discard()
                 self.release()
@@ -161,7 +150,7 @@ class RedisConnection(ClientConnection):
 
     def terminate(self) -> None:
         self.abort()
-        self._cancel_running()
+        self._running.cancel()
         self.advance()
 
     def on_revoked(self, why: str) -> None:
@@ -196,39 +185,39 @@ class RedisConnection(ClientConnection):
         if self.is_lost:
             login.end()
 
-    # --- commands
+    # --- starting commands
 
-    def _start_commands(self) -> bool:
-        """Returns whether input has to wait."""
+    def _start_commands(self) -> Start:
+        """Returns STARTED if no complete command is left, and MUST_WAIT if there may be one."""
         ready = self._commands.ready
         started = 0
         self._commands.begin_turn()
         while started < _COMMANDS_PER_TURN:
-            if self._is_exclusive or not (self.output.has_room or self._may_add_output()):
-                return True
+            if self._running.is_exclusive or not (self.output.has_room or self._may_add_output()):
+                return MUST_WAIT
             try:
                 has_command = ready or self._commands.parse(is_trusted=self.login.is_trusted)
             except ProtocolError as error:
                 self._fail(error)
-                return False
+                return STARTED
             if self._commands.has_used_turn:
                 break
             if not has_command:
                 if self._commands.waiting_bytes > LARGE_BODY_BYTES:
                     self.intake.expect(COMMAND_BYTES_MAX, is_known=False)
-                return False
-            if len(ready) > 1 and (count := self._start_batch()):
+                return STARTED
+            if len(ready) > 1 and (count := self._adds.start_batch(ready)):
                 started += count
             else:
                 request = ready.popleft()
                 started += _SINGLE_WEIGHT
-                if not self._start(request):
+                if self._start(request) is MUST_WAIT:
                     ready.appendleft(request)
-                    return True
+                    return MUST_WAIT
             if self.intake.expected_bytes:
                 self.intake.expect(0)
         self.intake.yield_turn()
-        return True
+        return MUST_WAIT
 
     def _may_add_output(self) -> bool:
         if self.is_lost:
@@ -239,55 +228,13 @@ class RedisConnection(ClientConnection):
             and self.transport.get_write_buffer_size() < UNREAD_BYTES_MAX
         )
 
-    def _continues_xadds(self, request: list[bytes]) -> bool:
-        """Returns whether the request is an XADD that follows another, outside MULTI. It needs no
-        login check, because only a logged-in session has cached writers."""
-        return (
-            self._running is self._xadd
-            and request[0] in _XADD_NAMES
-            and self.session.queued is None
-            and bool(self.session.writers)
-        )
-
-    def _room_for_adds(self) -> int:
-        """Returns how many further XADDs may be in flight."""
-        adds = len(self._replies) + self._further_adds
-        if not self._window.admits(adds * REQUEST_BYTES):
-            return 0
-        return ceil(min(ADDS_IN_FLIGHT_MAX, self._window.limit_bytes / REQUEST_BYTES)) - adds
-
-    def _note_adds(self, reply: asyncio.Future[Reply], requests: list[list[bytes]]) -> None:
-        """Follows the start of one or more XADDs."""
-        self._adds[reply] = requests
-        self._further_adds += len(requests) - 1
-        self._window.adjust((len(self._replies) + self._further_adds) * REQUEST_BYTES, self._path)
-
-    def _path(self) -> Iterator[int]:
-        group_ids = (writer.group_id for writer in self.session.writers.values())
-        return self.server.node.api.publisher.leaders(group_ids)
-
-    def _start_batch(self) -> int:
-        """Starts several XADDs as one, and returns their number, or 0 if it cannot."""
-        ready = self._commands.ready
-        if not self._continues_xadds(ready[0]):
-            return 0
-        batch = start_batch(self.session, ready, self._room_for_adds())
-        if batch is None:
-            return 0
-        count, future = batch
-        self.session.last_command = "xadd"
-        self._expect(self._xadd, future)
-        self._note_adds(future, [ready.popleft() for _ in range(count)])
-        return count
-
-    def _start(self, request: list[bytes]) -> bool:
-        """Returns False if the command has to wait."""
+    def _start(self, request: list[bytes]) -> Start:
         session = self.session
         if session.subscriber is not None and not session.subscriber.take_reply_turn():
-            return False
-        if self._continues_xadds(request) and len(request) >= -self._xadd.arity:
+            return MUST_WAIT
+        if self._adds.is_next_xadd(request) and len(request) >= -self._adds.command.arity:
             session.last_command = "xadd"
-            return self._start_xadd(request)
+            return self._adds.start(request)
         try:
             command = find_command(self._table, request)
             if command.needs_login and not self.login.is_trusted:
@@ -296,82 +243,40 @@ class RedisConnection(ClientConnection):
                 pubsub.check_allowed(session, command)
         except CommandError as error:
             return self._refuse(request, error)
-        if self._replies and command is not self._running:
-            return False
+        if self._running.count and command is not self._running.command:
+            return MUST_WAIT
         session.last_command = command.name
         if command.needs_login and not self.login.is_complete:
-            self._start_task(command, self._log_in_first(request), is_exclusive=True)
+            self._running.run_alone(command, self._log_in_first(request))
         elif session.queued is not None and command.name not in transactions.NOT_QUEUED:
-            self._send(command.label, transactions.enqueue(session, command, request), counts=False)
-        elif command is self._xadd:
-            return self._start_xadd(request)
+            reply = transactions.enqueue(session, command, request)
+            self._writer.send(command.label, [reply], counts=False)  # EXEC counts it.
+        elif command is self._adds.command:
+            return self._adds.start(request)
         elif command.name in pubsub.PUBLISHING and not session.is_subscribed:
             return self._start_publish(command, request)
         elif command.is_local:
             self._run_locally(command, request)
         else:
             return self._start_call(command, request)
-        return True
+        return STARTED
 
-    def _refuse(self, request: list[bytes], error: CommandError) -> bool:
+    def _refuse(self, request: list[bytes], error: CommandError) -> Start:
         if request[0][:8].lower() in _HTTP_WORDS:
             self.abort("it has sent an HTTP request, perhaps for a web page that attacks this port")
-        elif self._replies:
-            return False
+        elif self._running.count:
+            return MUST_WAIT
         else:
-            self._send("Unknown", transactions.rejected(self.session, request, error))
-        return True
+            self._writer.send("Unknown", [transactions.rejected(self.session, request, error)])
+        return STARTED
 
-    def _start_xadd(self, request: list[bytes]) -> bool:
-        if self._replies and self._room_for_adds() <= 0:
-            return False
-        try:
-            future = start_xadd(self.session, request[1:])
-        except Exception as failure:
-            future = asyncio.get_running_loop().create_future()
-            future.set_result(as_reply(failure))
-        if future is not None:
-            self._expect(self._xadd, future)
-        elif self._replies and must_follow_replies(self.session, request[1]):
-            return False
-        else:
-            self._hold(request)
-            queueing = self._queue_xadd(request, overlaps=bool(self._replies))
-            self._start_task(self._xadd, queueing, is_exclusive=True)
-            self._keep_body(size_of(request), self._replies[-1])
-        self._note_adds(self._replies[-1], [request])
-        return True
-
-    def _start_publish(self, command: Command, request: list[bytes]) -> bool:
-        if len(self._replies) >= ADDS_IN_FLIGHT_MAX:
-            return False
+    def _start_publish(self, command: Command, request: list[bytes]) -> Start:
+        if self._running.count >= _PUBLISHES_IN_FLIGHT_MAX:
+            return MUST_WAIT
         if (future := pubsub.start_publish(self.session, command, request)) is None:
             return self._start_call(command, request)
-        self._expect(command, future)
-        return True
-
-    async def _add_again(self, requests: list[list[bytes]]) -> Reply:
-        try:
-            return await add_again(self.session, requests)
-        except Exception as failure:
-            error = as_reply(failure)
-            return BatchReplies([error] * len(requests)) if len(requests) > 1 else error
-
-    async def _queue_xadd(self, request: list[bytes], *, overlaps: bool) -> Reply:
-        try:
-            await self.session.prepare(request[1:2])
-            if size_of(request) > LARGE_INPUT_BYTES:
-                await self.session.await_room()
-            future = await queue_xadd(self.session, request[1:], overlaps=overlaps)
-        except Exception as failure:
-            return as_reply(failure)
-        finally:
-            if self.session.has_room:
-                await self.session.release_room()
-            self._is_exclusive = False
-            self._commands.held_bytes = 0
-            asyncio.get_running_loop().call_soon(self.advance)
-        return await future
+        self._running.add(command, future)
+        return STARTED
 
     def _run_locally(self, command: Command, request: list[bytes]) -> None:
         assert command.handler is not None
@@ -379,31 +284,22 @@ class RedisConnection(ClientConnection):
             reply = command.handler(self.session, request[1:])
         except Exception as failure:
             reply = as_reply(failure)
-        self._send(command.label, reply)
+        self._writer.send(command.label, [reply])
 
-    def _start_call(self, command: Command, request: list[bytes]) -> bool:
-        """Runs the command's handler in a task. Returns False if the command has to wait."""
+    def _start_call(self, command: Command, request: list[bytes]) -> Start:
+        """Runs the command's handler in a task."""
+        running = self._running
         ready = self._commands.ready
-        may_overlap = self._replies or (ready and ready[0][0] == request[0])
-        ids = _ids_of(command, request) if may_overlap else None
-        if self._replies and (
-            ids is None
-            or len(self._replies) >= _OTHERS_IN_FLIGHT_MAX
-            or len(self._running_ids) >= _OVERLAPPING_IDS_MAX
-            or not self._running_ids.isdisjoint(ids)
-        ):
-            return False
+        has_neighbour = running.count or (ready and ready[0][0] == request[0])
+        ids = ids_of(command, request) if has_neighbour else None
+        if running.count and not running.may_overlap(ids):
+            return MUST_WAIT
         if self.is_congested and not self.is_lost and command.name in transactions.READS:
-            return False
+            return MUST_WAIT
         if self.is_lost and command.is_blocking:
-            return True  # Nobody would receive the entries.
-        if self.session.subscriber is not None and command.name in _PUBLISHING_COMMANDS:
-            self.session.subscriber.is_holding = True  # Its own messages follow the reply.
-        self._running_ids.update(ids or ())
-        self.session.is_blocked = command.is_blocking and _blocks(request)
-        self._hold(request)
-        self._start_task(command, self.session.run(command, request), is_exclusive=ids is None)
-        return True
+            return STARTED  # Nobody would receive the entries.
+        running.run(command, request, ids)
+        return STARTED
 
     async def _log_in_first(self, request: list[bytes]) -> Reply:
         """Logs in by certificate or anonymously, and then lets the command start again."""
@@ -413,126 +309,14 @@ class RedisConnection(ClientConnection):
             return as_reply(refused)
         if not self.intake.is_discarding:
             self._commands.ready.appendleft(request)
-        return _NO_REPLY
-
-    def _start_task(
-        self, command: Command, work: Coroutine[Any, Any, Reply], *, is_exclusive: bool
-    ) -> None:
-        self._is_exclusive = is_exclusive
-        self._expect(command, self.server.tasks.start(work, name="command"))
-
-    def _hold(self, request: list[bytes]) -> None:
-        """Counts the input of a running command against the budget of all connections."""
-        self._commands.held_bytes += size_of(request)
-
-    def _keep_body(self, size: int, reply: asyncio.Future[Reply]) -> None:
-        """Leaves a large entry in the budget for bodies until it has its reply."""
-        if size > LARGE_BODY_BYTES:
-            bodies = self.budget.bodies
-            bodies.keep(self.intake, size)
-            reply.add_done_callback(lambda _: bodies.keep(self.intake, -size))
-
-    def _cancel_running(self) -> None:
-        self.intake.discard()
-        for future in self._replies:
-            if isinstance(future, asyncio.Task):
-                future.cancel()
-        self._replies.clear()
-        self._adds.clear()
-        self._further_adds = 0
-        self.session.is_blocked = False
+        return NO_REPLY
 
     def _fail(self, error: ProtocolError) -> None:
         """Closes the connection after the earlier replies and the error."""
         self.log_closing(str(error))
         self.intake.discard()
         reply = CommandError(f"ERR Protocol error: {error}")
-        if self._replies:
-            self._replies.append(asyncio.get_running_loop().create_future())
-            self._replies[-1].set_result(reply)
+        if self._running.count:
+            self._running.add_last_reply(reply)
         else:
-            self._send("Unknown", reply)
-
-    # --- replies
-
-    def _expect(self, command: Command, future: asyncio.Future[Reply]) -> None:
-        """Queues a pending reply. Only the oldest has a callback, as replies leave in order."""
-        if not self._replies:
-            self._running = command
-            future.add_done_callback(self._send_finished)
-        self._replies.append(future)
-
-    def _send_finished(self, _first: asyncio.Future[Reply]) -> None:
-        replies = self._replies
-        finished = list[Reply]()
-        assert self._running is not None
-        label = self._running.label
-        while replies and replies[0].done():
-            future = replies.popleft()
-            adds = self._adds.pop(future, None)
-            if future.cancelled():
-                self._cancel_running()
-            elif adds and has_missed_stream(future.result()) and not self.server.is_stopping:
-                replies.appendleft(self.server.tasks.start(self._add_again(adds), name="command"))
-            elif type(reply := future.result()) is BatchReplies:
-                finished += reply
-                self._further_adds -= len(reply) - 1
-            elif reply is not _NO_REPLY:
-                finished.append(reply)
-        parts = []
-        for reply in finished:
-            if type(reply) is bytes:
-                parts.append(b"$%d\r\n%b\r\n" % (len(reply), reply))
-            else:
-                self._count_error(reply)
-                parts += encode(reply, self.session.version)
-        if parts:
-            requests = self._counted.requests
-            requests[label] = requests.get(label, 0) + len(finished)
-            self._write(parts)
-        if replies:
-            replies[0].add_done_callback(self._send_finished)
-        else:
-            self._is_exclusive = False
-            self.session.is_blocked = False
-            self._running_ids.clear()
-            self._commands.held_bytes = 0
-            if self.session.subscriber is not None:
-                self.session.subscriber.is_holding = False
-                self.session.subscriber.drain()
-        self.advance()
-
-    def _send(self, label: str, reply: Reply, *, counts: bool = True) -> None:
-        if counts:
-            self._counted.count(label)
-        self._count_error(reply)
-        self._write(encode(reply, self.session.version))
-
-    def _count_error(self, reply: Reply) -> None:
-        if isinstance(reply, Exception):
-            code = error_text(reply).partition(" ")[0]
-            errors = self._counted.errors
-            errors[code] = errors.get(code, 0) + 1
-
-    def _write(self, parts: Sequence[bytes]) -> None:
-        if self._running is not self._xadd and sum(map(len, parts)) > _JOINED_BYTES_MAX:
-            self.output.write(list(parts))
-        else:
-            self.output.send(b"".join(parts))
-        if self.output.is_paused:  # The transport's buffer must show the whole backlog.
-            self.output.flush()
-
-
-def _ids_of(command: Command, request: list[bytes]) -> list[tuple[bytes, int]] | None:
-    """Returns the (key, id) pairs of an XACK or XDEL, or None if the command must run alone."""
-    first = _FIRST_ID_AT.get(command.name)
-    if first is None or len(request) > _OVERLAPPING_IDS_MAX:
-        return None
-    try:
-        return [(request[1], parse_id(text)) for text in request[first:]]
-    except CommandError:
-        return None
-
-
-def _blocks(request: list[bytes]) -> bool:
-    return any(word[:6].lower() == b"block" for word in request[1:12])
+            self._writer.send("Unknown", [reply])

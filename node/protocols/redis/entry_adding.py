@@ -30,7 +30,6 @@ from node.protocols.redis.handlers import (
     CommandError,
     Reply,
     Session,
-    is_missing,
     unless_missing,
 )
 from quorumq.v1.messaging_pb2 import AckRequest
@@ -110,12 +109,6 @@ async def queue_xadd(
         raise RequestRefused("TOPIC_NOT_FOUND", "earlier entries must reach the new stream first")
     session.writers[key] = opened.writer
     return opened.writer.queue(opened.entries[0], _only_reply)
-
-
-def has_missed_stream(reply: Reply) -> bool:
-    """Returns whether an XADD, or a batch of them, had no effect because its stream was deleted."""
-    first = reply[0] if type(reply) is BatchReplies else reply
-    return isinstance(first, RequestRefused) and is_missing(first)
 
 
 async def add_again(session: Session, requests: Sequence[list[bytes]]) -> Reply:

@@ -62,7 +62,7 @@ class CommandParser:
 
     def __init__(self) -> None:
         self.ready: deque[list[bytes]] = deque()
-        self.held_bytes = 0  # the size of running commands, which the connection maintains
+        self.held_bytes = 0  # the size of running commands, which RunningCommands maintains
         self._work = 0  # done in this turn, up to `_TURN_ARGUMENTS`
         self.clear()
 

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from node.protocols.redis import connection
+from node.protocols.redis import connection, pipelined_adds
 from node.protocols.redis.server import COMMANDS
 from tests.fuzz.redis import SCRIPTS
 from tests.simulation.redis.harness import ErrorReply, encode_command, with_redis
@@ -33,7 +33,7 @@ async def test_pipelined_writes_overlap_and_a_read_waits_for_them(cluster):
 
 
 def test_each_xadd_of_a_run_has_its_own_reply_and_entry(monkeypatch):
-    monkeypatch.setattr(connection, "ADDS_IN_FLIGHT_MAX", 150)
+    monkeypatch.setattr(pipelined_adds, "ADDS_IN_FLIGHT_MAX", 150)
 
     async def scenario(cluster):
         client = cluster.connect()
