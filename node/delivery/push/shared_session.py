@@ -96,6 +96,7 @@ class SharedSession:
         self.delivered = 0  # and not settled yet
         self.enlisted = 0  # those of them that a transaction is settling
         self.unsent = 0  # settlements
+        self._are_all_acks = True  # of the unsent settlements
         self.given_back = 0  # records in total
         self._interruptions = 0  # connections that an operator is closing
         self.waits_until_ms = math.inf  # the wall time at which the buffer must be given back
@@ -255,6 +256,9 @@ class SharedSession:
         Requeued records are awaited, until they arrive or `stop_awaiting` is called.
         """
         is_requeued = disposition in (Disposition.REQUEUE, Disposition.RETURN)
+        if not self.unsent:
+            self._are_all_acks = True
+        self._are_all_acks &= disposition is Disposition.ACKNOWLEDGE
         action = ACTIONS[disposition]
         if (reason or headers) and not (is_requeued and self._interruptions):
             action = detailed_action(disposition, reason, headers)
@@ -367,14 +371,17 @@ class SharedSession:
 
     def send_settlements(self) -> None:
         """Sends a request for each partition that has none in flight. The leaders may defer
-        acknowledgements until a caller, a pause or a later settlement waits for them."""
+        acknowledgements until a caller, a pause, a requeue or a rejection waits for them, and only
+        briefly once later acknowledgements do."""
         for holdings in self._partitions.values():
             if holdings.in_flight is None and not holdings.unsent:
                 continue
             may_defer = not (self.is_awaited() or self.paused)
             if holdings.in_flight is not None:
-                if holdings.unsent or not may_defer:
+                if not may_defer or (holdings.unsent and not self._are_all_acks):
                     self.session.settlements.flush_acks()
+                elif holdings.unsent:
+                    self.session.settlements.flush_acks_later()
             elif not holdings.awaits_quiet:
                 self.unsent -= len(holdings.unsent)
                 request = holdings.next_request(self.consumer.subscription_id)

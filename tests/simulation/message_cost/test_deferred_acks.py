@@ -90,6 +90,19 @@ async def test_a_full_window_holds_no_message_back(cluster, *, nodes):
     await cluster.until(lambda: not unsettled(queue), "ack", within_s=DEFERRAL_S_MAX + PROMPT_S)
 
 
+@on_one_and_three_nodes
+@with_fixed_delays
+async def test_a_later_acknowledgement_shortens_the_delay(cluster, *, nodes):
+    queue = await open_on_follower(cluster, Amqp)
+    await asyncio.gather(queue.send(b"job"), queue.send(b"job"))
+    await queue.consume()
+    await asyncio.sleep(PROMPT_S)
+    assert unsettled(queue) == 2
+    await queue.consume()
+    await asyncio.sleep(PROMPT_S)
+    assert unsettled(queue) <= 1
+
+
 @with_fixed_delays(nodes=1)
 async def test_one_message_settles_the_acknowledgements_of_its_whole_group(cluster):
     queues = [await open_on_follower(cluster, Amqp, f"q{number}") for number in range(12)]

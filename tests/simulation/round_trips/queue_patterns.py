@@ -47,16 +47,20 @@ async def requeue(scene):
     await scene.repeat(operation)
 
 
-async def dead_letter(scene):
+async def dead_letter(scene, *, follows_ack=False):
     watcher = await scene.cluster.channel(scene.node_id)
     await watcher.declare("dead", _QUORUM, durable=True)
     channel = await _amqp_worker(scene, arguments=_TO_DEAD)
     await scene.place("dead")
     await watcher.consume("dead", no_ack=True)
+    await qos(channel, 1 + follows_ack)
     await channel.consume("t")
 
     async def operation():
         message = await _published(channel)
+        if follows_ack:  # The leader defers it, and the rejection has to wait for its answer.
+            channel.ack((await _published(channel)).delivery_tag)
+            await asyncio.sleep(0.001)
         with scene.waiting():
             channel.send(amqp.BasicReject(delivery_tag=message.delivery_tag, requeue=False))
             await watcher.take()
@@ -141,6 +145,9 @@ async def native_worker(scene, config=None, *, releases_every=0):
 PATTERNS = {
     "AMQP: publish, requeue and receive again": requeue,
     "AMQP: publish, reject and receive the dead letter": dead_letter,
+    "AMQP: acknowledge, then reject and receive the dead letter": partial(
+        dead_letter, follows_ack=True
+    ),
     "AMQP: get, acknowledge and read the depth": get_and_count,
     **{
         f"{protocol}: send, receive and acknowledge": partial(confirmed_ack, protocol)

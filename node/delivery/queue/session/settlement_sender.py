@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from cluster.tasks import TaskGroup
+from node.base.background.timing import Timer
 from node.base.rpc.call import Deadline
 from node.delivery.queue.leader.settle_calls import AckTerms
 from node.delivery.queue.session.credit import CreditAllocator
@@ -26,6 +27,7 @@ from node.store.metadata.topics.model import Topic
 from node.v1 import consume_pb2 as own
 
 _FORWARD_TIMEOUT_S = 5.0  # Other results wait for a settlement, so it then fails.
+_FLUSH_DELAY_S = 0.005
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
@@ -50,10 +52,12 @@ class SettlementSender:
         self._last_number = 0
         self._checked_number = 0  # the last number when `_repeat_late_acks` ran
         self._may_be_deferred = False  # A leader may be holding back an acknowledgement.
+        self._flush_timer = Timer()
         self._is_stopped = False
 
     def stop(self) -> None:
         self._is_stopped = True
+        self._flush_timer.cancel()
 
     def send(
         self, plan: SettlementPlan, *, by_link: bool, may_defer: bool = False, delay_s: float = 0
@@ -110,6 +114,12 @@ class SettlementSender:
                 link.send(flush=own.FlushAcks())
         self._may_be_deferred = False
 
+    def flush_acks_later(self) -> None:
+        """Works like `flush_acks` for a caller that does not wait. The next publish gets a short
+        time to take the acknowledgements along, which saves them an entry of their own."""
+        if self._may_be_deferred and self._flush_timer.pending is None:
+            self._flush_timer.start(_FLUSH_DELAY_S, self.flush_acks)
+
     def leader_lost(self, partition: int) -> None:
         """Repeats the acknowledgements that the partition's former leader has not answered."""
         self._repeat_acks(
@@ -143,6 +153,8 @@ class SettlementSender:
 
     def _answer(self, number: int, plan: SettlementPlan) -> None:
         del self.unanswered[number]
+        if self._flush_timer.pending is not None and not self._on_links:
+            self._flush_timer.cancel()
         plan.answered(plan)
         self.answered.set()
 
