@@ -11,11 +11,13 @@ from __future__ import annotations
 
 import asyncio
 import math
+from bisect import bisect_left
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
+from operator import attrgetter
 
 from cluster import features
 from cluster.buffers import Buffer
@@ -25,7 +27,7 @@ from node.base.background.timing import wait_until
 from node.base.read_ahead import ReadAheadBudget
 from node.base.rpc.errors import RequestRefused
 from node.delivery.push.actions import ACTIONS, detailed_action
-from node.delivery.push.holdings import LeaseReceipt, PartitionHoldings, lease_receipt
+from node.delivery.push.holdings import LeaseReceipt, PartitionHoldings
 from node.delivery.push.source import (
     UNREADABLE_REASONS,
     Disposition,
@@ -49,6 +51,7 @@ _WINDOW_BYTES = 1 << 50
 _REPEAT_DELAY_S = 0.25
 _READ_FAILURE_S = 5.0  # A partition that has not repeated its error for so long has recovered.
 _SUCCESSES = SettlementOutcome.SETTLED, SettlementOutcome.ALREADY_SETTLED
+_offset_of: Callable[[SourcedMessage], int] = attrgetter("receipt.offset")
 
 
 @dataclass(eq=False, kw_only=True)
@@ -117,6 +120,7 @@ class SharedSession:
         self._arrivals: list[tuple[wire.Delivery, list[SourcedMessage]]] = []
         # Those of awaited records join them when the last one has arrived.
         self._awaited_arrivals: list[tuple[wire.Delivery, list[SourcedMessage]]] = []
+        self._awaited_end = 0  # the index in the buffer behind the last of these records
         # This has the loop time and the error of each partition, until its next delivery.
         self._read_failures: dict[int, tuple[float, RequestRefused]] = {}
 
@@ -180,12 +184,16 @@ class SharedSession:
     ) -> None:
         """Puts requeued records at the head of the buffer, behind older ones that were requeued."""
         first = delivery.ranges[0].first
-        older = []
-        while self.buffer and _is_redelivery_below(self.buffer[0], first):
-            older.append(self.buffer.popleft())
-        self.buffer.extendleft(reversed(older + messages))
+        buffer = self.buffer
+        index = bisect_left(buffer, first, hi=self._awaited_end, key=_offset_of)
+        while index < len(buffer) and _is_redelivery_below(buffer[index], first):
+            index += 1
+        buffer.rotate(-index)
+        buffer.extendleft(reversed(messages))
+        buffer.rotate(index)
+        self._awaited_end = max(self._awaited_end, index) + len(messages)
         self._awaited_arrivals.append((delivery, messages))
-        holdings.awaited -= {lease_receipt(message.receipt).offset for message in messages}
+        holdings.awaited.difference_update(map(_offset_of, messages))
         if not holdings.awaited:
             del self.awaiting[holdings.partition]
         if not self.awaiting:
@@ -195,6 +203,7 @@ class SharedSession:
         self.awaiting.clear()
         self._arrivals += self._awaited_arrivals
         self._awaited_arrivals.clear()
+        self._awaited_end = 0
 
     async def _until_room(self) -> None:
         await wait_until(lambda: self.buffered_bytes <= BUFFER_BYTES_MAX, self._has_room)
@@ -475,4 +484,4 @@ class SharedSession:
 
 
 def _is_redelivery_below(message: SourcedMessage, offset: int) -> bool:
-    return message.delivery_count > 1 and lease_receipt(message.receipt).offset < offset
+    return message.delivery_count > 1 and _offset_of(message) < offset

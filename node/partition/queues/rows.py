@@ -120,11 +120,19 @@ class History:
         if reason is not None:
             attempt = FailedAttempt(at_ms, reason[:REASON_KEPT_MAX])
             attempts = (*self.attempts[1 - ATTEMPTS_KEPT :], attempt)
-        return replace(
-            self,
-            failed_attempts=self.failed_attempts + 1,
-            failed_at_ms=self.failed_at_ms or at_ms,
-            attempts=attempts,
+        # Every replica comes here for each requeue, and the constructor is faster than replace().
+        return History(
+            self.delivery_count,
+            self.failed_attempts + 1,
+            self.failed_at_ms or at_ms,
+            self.priority,
+            self.expires_at_ms,
+            self.tenant,
+            attempts,
+            self.was_lost,
+            self.is_suspect,
+            self.first_delivered_at_ms,
+            self.delivered_at_ms,
         )
 
 

@@ -140,3 +140,16 @@ async def test_records_that_are_leased_ahead_return_when_a_group_appears(queue):
     await settle(receiver)
     assert (numbers(receiver), numbers(other)) == (list(range(352)), [])
     assert {one.delivery_count for one in receiver.messages} == {1}
+
+
+@pytest.mark.parametrize("disposition", [Disposition.REQUEUE, Disposition.RETURN])
+@with_queue()
+async def test_messages_of_several_leases_return_in_order(queue, *, disposition):
+    receiver = await consumer(queue, prefetch=10)
+    for number in range(5):
+        await queue.publish(b"%d" % number)
+    await asyncio.sleep(0.3)
+    before = last_index(queue)
+    await settle(receiver, disposition)
+    assert numbers(receiver) == [0, 1, 2, 3, 4] * 2
+    assert last_index(queue) == before + 1
