@@ -151,6 +151,15 @@ class BatchCutter:
         self.size_bytes = len(batch) + self._opened.uncompressed_bytes
         _expand(self._opened, BYTES_LIMIT)
 
+    def record(self, delta: int) -> bytes:
+        """Returns a serialized record, which is empty if compaction has removed it."""
+        opened = self._opened
+        if not (deltas := opened.offset_deltas):
+            return opened.records.records[delta]
+        index = bisect_left(deltas, delta)
+        is_present = index < len(deltas) and deltas[index] == delta
+        return opened.records.records[index] if is_present else b""
+
     def select(self, wanted: Sequence[int]) -> bytes:
         """Returns an uncompressed batch of the records at these ascending offset deltas."""
         opened = self._opened

@@ -8,6 +8,9 @@ Each *pass* begins with the oldest letter. It goes on past routed letters that m
 up new ones until the next pass is due. A later pass offers each destination a single letter first,
 and reads the others only if that one is stored or the routes may have changed.
 
+If all letters have been routed and stored, the pass also takes up new ones while the log has yet to
+record that. A steady flow of letters then needs no entries of its own to settle them.
+
 Letters without a target become *kept* letters (kept_letters.py). So do waiting ones that are too
 many for the rows in transit. Those are resumed when they may be able to move.
 
@@ -154,6 +157,7 @@ class _QueueMover:
             else:
                 self._transits.clear()
             await self._move_present()
+            await self._move_while_recording()
             if self._pass.wait_reason and not self._resuming.left_s():
                 await self._resume_kept()
             progress.note_wait(self._pass.wait_reason)
@@ -211,6 +215,15 @@ class _QueueMover:
         ):
             await self._move_present()
         await asyncio.sleep(retry.left_s())
+
+    async def _move_while_recording(self) -> None:
+        """Continues the pass with new letters, until the log has settled the stored ones."""
+        progress = self._leader.dead_letters
+        while not self._pass.has_ended and await progress.arrives_while_recording(
+            self._pass.next_number
+        ):
+            await self._move_present()
+        await progress.record_stored()
 
     async def _move_present(self) -> None:
         """Continues the pass up to the letter that is the newest now."""
@@ -286,11 +299,16 @@ class _QueueMover:
         if has_waited:
             count_max = self._pass.retried_max
             self._pass.retried_max = min(count_max * _RETRIED_GROWTH, BATCH_RECORDS)
-        batch = next_batch(self._leader.local, rows, numbers, count_max)
+        batch = next_batch(self._leader.reader, rows, numbers, count_max)
         if not batch:
             self._pass.has_ended = True
             return
+        is_all_pending = self._is_all_pending(batch)
         outcome = await self._send(source, batch, route or topic_name)
+        if route and is_all_pending and outcome.kept.bit_count() == len(batch):
+            self._advance(outcome)
+            self._leader.dead_letters.note_stored(self._pass.next_number)
+            return
         if outcome.waiting:  # No write paces the reading of these letters.
             read_bytes = sum(len(one.data) for one in batch)
             await self._node.exchanges.copies.reserve(read_bytes)
@@ -299,6 +317,16 @@ class _QueueMover:
             oldest = self._transit.first_number
             await self._leader.dead_letters.record_kept(oldest, excluded, are_refused=True)
         await self._record(outcome, excess)
+
+    def _is_all_pending(self, batch: list[GivenUp]) -> bool:
+        """Returns whether the batch has every letter that is left to move, and none has waited.
+
+        Any further batch then consists of letters from a later entry, so a leader that cannot
+        commit any more does not go on sending.
+        """
+        if self._letters.wait_reason or batch[-1].number + 1 < self._letters.next_number:
+            return False
+        return self._leader.dead_letters.is_oldest_unstored(batch[0].number)
 
     async def _wait_for_topic(self, refused: RequestRefused) -> None:
         """Passes all letters without reading them, and keeps those that are too many."""

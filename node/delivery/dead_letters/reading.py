@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import NamedTuple
 
-from node.base.records.batches import records_of
 from node.delivery.dead_letters.letters import BATCH_BYTES, BATCH_RECORDS
+from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.partition.queues.rows import DeadLetters, numbered_offsets
 from node.store.replica.fetching import until_miss
-from node.store.replica.local import LocalReplica
 
 # These limit one batch of dead letters.
 _BATCHES_READ_MAX = 256
@@ -29,14 +28,14 @@ class GivenUp(NamedTuple):
 
 
 def next_batch(
-    local: LocalReplica, rows: Iterable[DeadLetters], numbers: range, count_max: int | None
+    reader: BatchReader, rows: Iterable[DeadLetters], numbers: range, count_max: int | None
 ) -> list[GivenUp]:
     """Returns the first letters that have one of these numbers. Raises CorruptRow, CorruptEntry,
     and NotCached if the first is offloaded."""
     batch: list[GivenUp] = []
     size = 0
     added_bytes = 0
-    for given_up in islice(until_miss(_stored_records(local, rows, numbers)), count_max):
+    for given_up in islice(until_miss(_stored_records(reader, rows, numbers)), count_max):
         size += len(given_up.data)
         added_bytes += len(given_up.row.headers)
         is_too_large = size > BATCH_BYTES or added_bytes > _ADDED_BYTES_MAX
@@ -47,23 +46,24 @@ def next_batch(
 
 
 def _stored_records(
-    local: LocalReplica, rows: Iterable[DeadLetters], numbers: range
+    reader: BatchReader, rows: Iterable[DeadLetters], numbers: range
 ) -> Iterator[GivenUp]:
     batch_count = 0
     read_bytes = 0
     base_offset = 0
-    bodies: Sequence[bytes] = ()
+    end_offset = 0
     for row in rows:
         for number, offset in numbered_offsets(row, numbers.start):
             if number >= numbers.stop:
                 return
             # Records that expired together may lie in several batches.
-            if not 0 <= offset - base_offset < len(bodies):
+            if not base_offset <= offset < end_offset:
                 if batch_count == _BATCHES_READ_MAX or read_bytes >= _READ_BYTES_MAX:
                     return
-                (stored,) = local.store.read(offset, bytes_max=0)
-                base_offset = stored.row.base_offset
-                bodies = records_of(stored.batch)
+                (stored,) = islice(reader.scan(offset), 1)
+                base_offset = stored.base_offset
+                end_offset = stored.next_offset
+                cutter = reader.cutter(stored)
                 batch_count += 1
-                read_bytes += sum(map(len, bodies)) + _RECORD_COST_BYTES * len(bodies)
-            yield GivenUp(row, number, offset, bodies[offset - base_offset])
+                read_bytes += cutter.size_bytes + _RECORD_COST_BYTES * stored.record_count
+            yield GivenUp(row, number, offset, cutter.record(offset - base_offset))

@@ -19,9 +19,11 @@ from node.base.records.batches import records_of
 from node.base.records.compression import COMPRESSED
 from node.base.records.headers import with_headers
 from node.base.records.ingest import FEATURES
+from node.base.work.budget import WorkBudget
 from node.base.work.steps import Steps, slices
 from node.delivery.dead_letters.conversion import death_reason
 from node.delivery.dead_letters.reading import next_batch
+from node.delivery.queue.scheduling.batch_reader import BatchCache, BatchReader
 from node.delivery.queue.scheduling.delay import wall_times_ms
 from node.delivery.queue.scheduling.expiry import declared_expiries_ms
 from node.delivery.queue.scheduling.terms import priorities_of
@@ -122,7 +124,8 @@ class BacklogScan:
         """Adds the dead letters that still wait for their target to `letters`."""
         waiting = self.queue.dead_letters
         numbers = range(waiting.first_number, waiting.next_number)
-        while batch := next_batch(self.local, waiting.values(), numbers, None):
+        reader = BatchReader(self._store, WorkBudget(), BatchCache())
+        while batch := next_batch(reader, waiting.values(), numbers, None):
             numbers = range(batch[-1].number + 1, numbers.stop)
             for letter in batch:
                 record = with_headers(letter.data, letter.row.headers)

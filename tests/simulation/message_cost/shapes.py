@@ -7,6 +7,7 @@ from itertools import cycle, islice
 from tests.simulation.harness import simulated
 from tests.simulation.message_cost.clients import QueueCluster
 from tests.simulation.message_cost.meter import cost_of
+from tests.simulation.message_cost.retries import DeadLetters, Requeues
 from tests.simulation.network import NetworkFaults
 
 with_fixed_delays = simulated(
@@ -91,4 +92,8 @@ SHAPES = {
     # Virtual time has no CPU limit, so bursts stand for what gathers while a node is busy.
     "saturated": Steady(queues=10, messages=600, interval_ms=25, burst=50),
     "workers": Workers(workers=16, messages=1_600),
+    "requeue": Requeues(workers=1, messages=100),
+    "requeue-large": Requeues(workers=16, messages=800),
+    "dead-letter": DeadLetters(workers=1, messages=100),
+    "dead-letter-large": DeadLetters(workers=16, messages=640),
 }

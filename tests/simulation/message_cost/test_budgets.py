@@ -21,10 +21,17 @@ SIMULTANEOUS_BUDGETS = [
     ("amqp", 0.3, 746),
     ("amqp10", 0.3, 820),
     ("openwire", 0.3, 1_260),
-    ("stomp", 0.3, 1_100),
+    ("stomp", 0.06, 960),
     ("mqtt", 0.3, 670),
     ("native-shared", 0.3, 447),
     ("native", 2, 601),  # Each topic has its own log.
+]
+# The same for each message that a worker requeues or rejects.
+RETRY_BUDGETS = [
+    ("dead-letter", 2, 2_380),
+    ("requeue", 1, 890),
+    ("dead-letter-large", 0.13, 360),
+    ("requeue-large", 0.07, 200),
 ]
 
 
@@ -47,4 +54,12 @@ async def test_simultaneous_messages_share_entries_and_frames(
     cost = await SHAPES["simultaneous"].measure(cluster, PROTOCOLS[protocol])
     assert 0 < cost.entries <= entries_max, str(cost)
     assert 0 < cost.forwarded <= 1, str(cost)
+    assert 0.8 * calls_max < cost.calls <= calls_max, str(cost)
+
+
+@pytest.mark.parametrize(("shape", "entries_max", "calls_max"), tiered(RETRY_BUDGETS, longer=3))
+@with_fixed_delays
+async def test_a_failed_message_stays_within_its_budgets(cluster, *, shape, entries_max, calls_max):
+    cost = await SHAPES[shape].measure(cluster)
+    assert 0 < cost.entries <= entries_max, str(cost)
     assert 0.8 * calls_max < cost.calls <= calls_max, str(cost)

@@ -29,12 +29,14 @@ class DeadLetterProgress(LeaderPart):
     """Repeats the mover's progress in every update until the state machine has removed those rows.
 
     `record_moved` stores the progress, `add_to` copies it to each update, and `update_ended` clears
-    it once it has been applied. The `waiters` resume then, or when the leader ends.
+    it once it has been applied. The `waiters` resume then, or when the leader ends. `note_stored`
+    works like `record_moved` in the usual case, but lets the mover continue meanwhile.
     """
 
     def __init__(self, context: QueueContext, wake_later: Callable[[], None]) -> None:
         super().__init__(context)
         self._wake_later = wake_later
+        self._stored_below = 0  # see `note_stored`; 0 once the log has it
         self._moved_below = 0  # a dead letter number, or 0 if there is nothing to record
         # Ranges below that number: dead letters that were dropped, and those that have yet to move.
         self._discarded: tuple[int, ...] = ()
@@ -109,9 +111,35 @@ class DeadLetterProgress(LeaderPart):
         self._resumed = letters
         await self._until_recorded()
 
+    def is_oldest_unstored(self, number: int) -> bool:
+        """Returns whether all letters before this one have left, or are noted as stored."""
+        return number == self._queue.dead_letters.number_from(self._stored_below)
+
+    def note_stored(self, below: int) -> None:
+        """Has the next update record that all letters below the number have reached their
+        destinations. That update may linger, so that it shares the entry of the next letter."""
+        self._stored_below = below
+        self._wake_later()
+
+    async def arrives_while_recording(self, number: int) -> bool:
+        """Waits for the letter with this number. Returns False if the log has all that
+        `note_stored` has reported before that, or the leader ends."""
+        while self._stored_below and not self._has_ended:
+            if self._queue.dead_letters.next_number > number:
+                return True
+            await self._new_waiter()
+        return False
+
+    async def record_stored(self) -> None:
+        """Waits until the log has all that `note_stored` has reported."""
+        while self._stored_below and not self._has_ended:
+            self._wake()
+            await self._new_waiter()
+
     async def record_moved(self, first_number: int, ended: int, dropped: int) -> None:
         """Waits until the log records that the `ended` dead letters have left, of which the
         `dropped` ones reached no destination. Bit n stands for the number `first_number` + n."""
+        await self.record_stored()
         self._moved_below = first_number + ended.bit_length()
         self._discarded = _column(first_number, dropped)
         skipped = first_bit(ended)
@@ -215,7 +243,7 @@ class DeadLetterProgress(LeaderPart):
     def add_to(self, update: QueueUpdate, settings: QueueSettings) -> None:
         """Puts the progress into an update, and a changed route as soon as a letter may need it."""
         queue = self._queue
-        update.dead_lettered_below = self._moved_below
+        update.dead_lettered_below = self._moved_below or self._stored_below
         update.discarded_letters = self._discarded
         update.waiting_letters = self._waiting
         update.letter_series_from = self._series_from
@@ -244,6 +272,8 @@ class DeadLetterProgress(LeaderPart):
             self.note_arrival()
         if self._queue.kept_letters and not self._queue.dead_letters and self.can_resume:
             self._wake()
+        if self._stored_below and self._stored_below <= self._queue.dead_letters.first_number:
+            self._stored_below = 0
         if not (self.waiters and self._is_proposed):
             return
         unrecorded = self._queue.dead_letters.below(self._moved_below, self._waiting)

@@ -85,7 +85,7 @@ class LeasePlanner(LeaderPart):
     @property
     def awaits_credit(self) -> bool:
         """Whether an update would be wasted: no consumer has credit, and since the supply was
-        reported records have only been leased and acknowledged."""
+        reported records have only been leased, acknowledged and given up."""
         return (
             self._planned_at == (self._store.machine.stable_offset, self._queue.withdrawals)
             and self._supply.current.records > 0

@@ -95,7 +95,7 @@ class UpdateScope(Enum):
     ALL = auto()
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, repr=False)
 class QueueLeader:
     """Connects the parts that serve a queue, for one Raft term, and drives their updates.
 
@@ -435,7 +435,7 @@ class QueueLeader:
             self.wake_later()
         update.opened = self.sessions.begin_openings()
         self.session_updates.add_to(update, batch.leases(), update.expired)
-        self.settlements.add_to(update, settings, batch, requeues=requeues)
+        self.settlements.add_to(update, settings, batch, may_fail=requeues or bool(batch.given_up))
         self.dead_letters.add_to(update, settings)
 
     def _needs_no_plan(self, settings: QueueSettings) -> bool:

@@ -173,10 +173,8 @@ class SettlementBatch:
 
     @property
     def requeues(self) -> bool:
-        """Whether records may leave their leases without being acknowledged."""
-        return bool(
-            self.returned or self.given_up or EXPIRE_NOW in self.extended[_DURATION::EXTENDED_WIDTH]
-        )
+        """Whether records may return from their leases to the queue."""
+        return bool(self.returned or EXPIRE_NOW in self.extended[_DURATION::EXTENDED_WIDTH])
 
     def leases(self) -> set[int]:
         given_up = (give_up.lease_id for give_up in self.given_up)

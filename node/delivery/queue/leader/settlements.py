@@ -187,10 +187,10 @@ class QueueSettlements(LeaderPart):
         settings: QueueSettings,
         batch: SettlementBatch,
         *,
-        requeues: bool,
+        may_fail: bool,
     ) -> None:
-        """Adds the batch, and the rules for retries if the update may return records to the
-        queue."""
+        """Adds the batch, and the rules for retries if records may leave their leases without being
+        acknowledged."""
         backlog = self._scheduler.backlog
         update.settled = tuple(batch.settled)
         update.settles_waiting = bool(batch.late_acks)
@@ -206,7 +206,7 @@ class QueueSettlements(LeaderPart):
         update.interrupted = tuple(batch.interrupted)
         if batch.reclaimed:
             update.reclaimed = self.reclaims.column(batch.reclaimed, backlog.key_order)
-        if requeues:
+        if may_fail:
             update.counts_every_delivery = settings.count_every_delivery
             if settings.delays_every_retry:
                 update.expiry_delays_ms = settings.retry_delay_ms, settings.retry_delay_ms_max

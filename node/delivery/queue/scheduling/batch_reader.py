@@ -172,6 +172,9 @@ class BatchReader:
 
     def select(self, stored: RecordRow, deltas: Sequence[int]) -> bytes:
         """Returns a batch of the records at these ascending offset deltas."""
+        return self.cutter(stored).select(deltas)
+
+    def cutter(self, stored: RecordRow) -> BatchCutter:
         batch = self._cache.get(self._owner, stored.base_offset)
         if batch.cutter is None:
             batch.cutter = BatchCutter(self.batch(stored))
@@ -180,7 +183,7 @@ class BatchReader:
             )
             self._discard_settled()
             self._cut_batches.append((stored.base_offset, stored.next_offset))
-        return batch.cutter.select(deltas)
+        return batch.cutter
 
     def _discard_settled(self) -> None:
         """Frees the cut batches that all queues have passed, which would otherwise fill the
