@@ -33,7 +33,7 @@ from node.base.records.ingest import BatchLimits, BatchRefused, Ingested, ingest
 from node.base.rpc.errors import RequestRefused, refused_of
 from node.base.work.pace import in_turns
 from node.base.work.steps import Steps
-from node.log.produce import refused_batches
+from node.log.produce import gathering, refused_batches
 from node.log.produce.batch_sender import BatchSender, OutgoingBatch, SenderContext, SenderState
 from node.log.produce.budget import Budget
 from node.log.produce.fan_out_window import FanOutWindow, WindowTicket
@@ -49,14 +49,6 @@ from node.store.metadata.topics.tables import TopicTables
 from node.store.metadata.topics.topic_settings import settings_of
 from node.v1 import wire_pb2 as wire
 
-# See `_gathering_s`.
-_GATHER_S_PER_CALL = 0.001
-_GATHER_S_MAX = 0.01
-_CONGESTED_BATCHES_MIN = 4  # in flight on the node
-_CONGESTED_ANSWER_S_MIN = 0.02
-_CONGESTED_GATHER_S_MAX = 0.1
-_SMALL_BATCH_RECORDS = range(4, 200)
-_SMALL_BATCH_BYTES_MAX = 128 << 10
 # Up to this many unanswered records may each have a batch in flight. A partition must remember them
 # all to recognize a repeat, so it cannot exceed PRODUCER_WINDOW_BATCHES.
 OVERLAPPING_RECORDS_MAX = 4
@@ -282,8 +274,8 @@ class PartitionBatcher:
         return (
             self._ticket is None
             and not self.budget.is_closed
-            and self.budget.bytes <= _SMALL_BATCH_BYTES_MAX
-            and self._node.senders.budget.requests < _CONGESTED_BATCHES_MIN
+            and self.budget.bytes <= gathering.SMALL_BATCH_BYTES_MAX
+            and self._node.senders.budget.requests < gathering.CONGESTED_BATCHES_MIN
             and self._sender.can_send_behind(self.budget.bytes)
             and self._node.catalog.topic(self.topic_number) is topic
         )
@@ -318,7 +310,14 @@ class PartitionBatcher:
 
     def _stored(self, batch: OutgoingBatch, response: wire.ProduceResponse) -> None:
         expected = len(batch.records) + len(self._records.waiting)
-        gathering_s = self._gathering_s(batch, expected) if expected > 1 else 0
+        gathering_s = 0.0
+        if expected > 1 and self._sender.producer_ids is None:
+            gathering_s = gathering.wait_for_calls_s(expected)
+        elif expected > 1 and not self._copies.waiting:  # Copies would delay their whole fan-out.
+            node_batches = self._node.senders.budget.requests + 1  # with this one
+            gathering_s = gathering.wait_if_congested_s(
+                expected, batch, self._records, node_batches
+            )
         self._records.confirm(batch.records, response)
         if self._sender.state is SenderState.IDLE:
             self._continue(gathering_s, expected)
@@ -365,28 +364,6 @@ class PartitionBatcher:
             self._state = State.IDLE
 
     # --- waiting ---------------------------------------------------------------------------------
-
-    def _gathering_s(self, stored: OutgoingBatch, expected: int) -> float:
-        """Returns how long the next batch may wait until it has `expected` records, which is the
-        number that were in flight or waiting when the last batch was stored.
-
-        gRPC hands over one call every few turns of the event loop, so a backlog of calls would be
-        stored almost one by one. A publisher with a window of confirmations would always have it
-        divided between two batches, which matters once many partitions compete for the node.
-        """
-        if self._sender.producer_ids is None:
-            is_backlog = expected <= RECORDS_MAX
-            return min(_GATHER_S_MAX, _GATHER_S_PER_CALL * expected) if is_backlog else 0
-        if expected not in _SMALL_BATCH_RECORDS or self.budget.bytes > _SMALL_BATCH_BYTES_MAX:
-            return 0
-        if self._copies.waiting or self._records.direct_count < expected:
-            return 0  # A fan-out waits for this batcher.
-        answer_s = self._loop.time() - stored.sent_at
-        in_flight = self._node.senders.budget.requests + 1  # with the stored one
-        batches = max(stored.node_batches, in_flight)
-        if batches < _CONGESTED_BATCHES_MIN or answer_s < _CONGESTED_ANSWER_S_MIN:
-            return 0
-        return min(_CONGESTED_GATHER_S_MAX, answer_s / 2)
 
     def _enter_window(self, topic: Topic) -> None:
         fan_out = self._records.waiting[0].publication.fan_out
