@@ -18,38 +18,37 @@ For example, a consumer has credit, the batch at offset 0 has a delay, and that 
     3, on a timer    Promote offset 0, which is due, to a new row.  PARTIAL
     4                Lease offset 0 from that row.                  FINISHED
 
-update_steps.py lists the steps of an update, and plan.py explains the outcomes. Most new records
-need no update at all, because their own Append leases them (append_grants.py).
+planning.py fills the plan of an update, and plan.py explains the outcomes. Most new records need no
+update at all, because their own Append leases them (append_grants.py).
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from itertools import islice
 
-from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
-from node.base.work.budget import TURN_BYTES
+from cluster.interfaces import StorageError
 from node.delivery.queue.scheduling.append_grants import AppendGrants
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.backlog import BacklogIndex
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.batch_sizes import BatchSizes
-from node.delivery.queue.scheduling.capacity import LEASES_PER_TURN, LeaseCapacity
+from node.delivery.queue.scheduling.capacity import LeaseCapacity
 from node.delivery.queue.scheduling.consumers import ConsumerSelector, Supply
-from node.delivery.queue.scheduling.context import UpdateContext
 from node.delivery.queue.scheduling.isolation import SuspectIsolation
 from node.delivery.queue.scheduling.lease_ahead import AheadRecalls
 from node.delivery.queue.scheduling.lease_builder import PendingAppends
 from node.delivery.queue.scheduling.length_enforcement import LengthEnforcer
 from node.delivery.queue.scheduling.lookahead import needs_classification
 from node.delivery.queue.scheduling.plan import BackgroundFetch, UpdatePlan
+from node.delivery.queue.scheduling.planning import SchedulerParts, UpdatePlanning
 from node.delivery.queue.scheduling.priorities import PrioritySearch
 from node.delivery.queue.scheduling.promised import PromisedRecords
 from node.delivery.queue.scheduling.requeues import Requeues
 from node.delivery.queue.scheduling.reserve import Reserve
 from node.delivery.queue.scheduling.room import QueueRoom
-from node.delivery.queue.scheduling.timed_rows import continue_expiry, review_ttl
 from node.delivery.queue.scheduling.update_steps import UpdateSteps
 from node.delivery.queue.targeting.group_keys import GroupKeys
 from node.delivery.queue.targeting.targeting import Targeting
@@ -99,22 +98,37 @@ class LeaseScheduler:
         self._find_inherited_groups()
         if settings.message_groups or self.groups.are_seen:
             isolation.waive()  # A suspect must stay with its group.
-        # `_refresh_backlog` replaces the backlog and the room.
         self._epoch = self._current_epoch()
         self.backlog = BacklogIndex(queue, reader, self.groups, isolation.waived_below)
         self.targeting = Targeting(queue, reader, self.backlog, self.groups, is_owner=is_owner)
-        self._room = QueueRoom(queue, self.backlog, self.targeting)
 
-        self._pending = PendingAppends()
+        pending = PendingAppends()
         priorities = PrioritySearch(self.recalls, self.fetch)
-        self._steps = UpdateSteps(
+        steps = UpdateSteps(
             isolation,
             self.capacity,
             priorities,
             self._length,
             self._promised,
             self.recalls,
-            self._pending,
+            pending,
+        )
+        self._parts = SchedulerParts(
+            queue=queue,
+            reader=reader,
+            sizes=self.sizes,
+            fetch=self.fetch,
+            backlog=self.backlog,
+            room=QueueRoom(queue, self.backlog, self.targeting),
+            pending=pending,
+            groups=self.groups,
+            targeting=self.targeting,
+            isolation=isolation,
+            capacity=self.capacity,
+            promised=self._promised,
+            length=self._length,
+            recalls=self.recalls,
+            steps=steps,
         )
         self._append_grants = AppendGrants(
             queue,
@@ -124,14 +138,14 @@ class LeaseScheduler:
             isolation,
             self.capacity,
             self.recalls,
-            self._pending,
+            pending,
         )
 
     @property
     def is_caught_up(self) -> bool:
         """Whether applied or proposed entries lease all due records, and isolation is inactive."""
         is_at_end = self._queue.cursor == self._store.machine.next_offset
-        if not (self._pending.is_caught_up and is_at_end):
+        if not (self._parts.pending.is_caught_up and is_at_end):
             return False
         if self.targeting.is_in_use and self.targeting.needs_updates:  # The first saves a call.
             return False
@@ -150,7 +164,8 @@ class LeaseScheduler:
             or self.plan.outcome.is_partial
             or self.plan.plain_records
             or (
-                self._queue.cursor < self._store.machine.stable_offset and self._room.can_classify()
+                self._queue.cursor < self._store.machine.stable_offset
+                and self._parts.room.can_classify()
             )
         )
 
@@ -190,7 +205,7 @@ class LeaseScheduler:
         """Decides on an Append for a queue that rejects overflow. See `LengthLimit.admit`."""
         self._refresh_backlog(settings)
         return self._length.admit(
-            append, self.backlog, self._room, settings, consumers, index=index
+            append, self.backlog, self._parts.room, settings, consumers, index=index
         )
 
     def grant_appended(
@@ -230,40 +245,19 @@ class LeaseScheduler:
         the consumers' credit leaves. The entry may requeue the records of `returning` leases.
         """
         self._refresh_backlog(settings)
-        backlog = self.backlog
-        plan = self._begin_plan(consumers, late_acks or {}, index)
-        update: UpdateContext | None = None  # stays None if the update may lease nothing
-        try:
-            can_promote = self._room.can_promote()
-            is_synced = backlog.sync_from_state(
-                now_ms, settled, can_promote=can_promote, returning=returning
-            )
-            redrives = self._store.machine.redrives
-            if redrives.departing and redrives.holds(self._queue.subscription_id):
-                self.supply = Supply()
-                return plan  # The end of the transfer causes the next update.
-            if self._prepare_rows(now_ms, is_current=is_synced and not is_reclaiming):
-                update = self._begin_leasing(consumers, now_ms, settings, index, settled)
-                self._steps.run(update, deque(reserves), requeues)
-            needs_group_index = self.groups.are_seen and backlog.groups is None
-            if plan.sorted or backlog.has_work or is_reclaiming or needs_group_index:
-                plan.mark_partial()
-            if self._queue.waiting:
-                continue_expiry(backlog.expiry, plan, self.fetch)
-        except NotCached as miss:
-            plan.stop_at_miss(miss)
-            if miss.is_store_down and update is not None:
-                self._length.enforce_without_store(update)
-        except (CorruptRow, CorruptEntry) as error:
-            plan.stop_at_damage(error)
-        if update is not None:
-            self._end_leasing(update)
-        is_partial = plan.outcome.is_partial
-        if self.targeting.is_in_use:
-            has_capacity = plan.damage is None and (update is None or plan.capacity > 0)
-            self.targeting.end_update(is_partial=is_partial, has_capacity=has_capacity)
-        self._classifies_all &= is_partial
-        self.supply = self._supply(settings)
+        if self.plan.miss is None:
+            self._length.end_outage()  # The previous update could read all that it needed.
+        planning = UpdatePlanning(
+            self._parts, consumers, now_ms, settings, index, settled, late_acks or {}
+        )
+        plan = self.plan = planning.plan
+        if self.groups.has_unread_leases:
+            self._find_inherited_groups()
+        if planning.run(is_reclaiming, self._classifies_all, returning, deque(reserves), requeues):
+            self._classifies_all &= plan.outcome.is_partial
+            self.supply = self._supply(settings)
+        else:
+            self.supply = Supply()  # The end of the redrive causes the next update.
         return plan
 
     def update_ended(self) -> None:
@@ -294,30 +288,14 @@ class LeaseScheduler:
             self._epoch = epoch
             self.backlog = BacklogIndex(self._queue, self._reader, groups, waived_below)
             self.targeting.follow(self.backlog)
-            self._room = QueueRoom(self._queue, self.backlog, self.targeting)
+            room = QueueRoom(self._queue, self.backlog, self.targeting)
+            self._parts = replace(self._parts, backlog=self.backlog, room=room)
             outdated.classifier.close()
         self.backlog.configure(settings)
 
     def _current_epoch(self) -> tuple[int, ...]:
         version = self._store.machine.machine_version
         return self._queue.seeks, version, self.groups.are_seen
-
-    def _begin_plan(
-        self, consumers: ConsumerSelector, late_acks: Mapping[int, int], index: int
-    ) -> UpdatePlan:
-        self.targeting.begin_update()
-        if self.plan.miss is None:
-            self._length.end_outage()
-        plan = self.plan = UpdatePlan(late_acks=late_acks, leased_rows=dict.fromkeys(late_acks))
-        self._pending.prune(self._store.machine.applied_index, index)
-        self._pending.is_caught_up = False
-        self.backlog.oversized.offer(consumers)
-        plan.granted_before = consumers.granted_records
-        if self._promised.count:
-            self._promised.limit_to_credit(consumers)
-        if self.groups.has_unread_leases:
-            self._find_inherited_groups()
-        return plan
 
     def _find_inherited_groups(self) -> None:
         """Lets the consumers of an earlier leader keep their groups, even if none is waiting."""
@@ -330,80 +308,6 @@ class LeaseScheduler:
             self.groups.has_unread_leases = not self.groups.are_seen
         except StorageError:
             pass  # An update finds the damage when it needs the record.
-
-    def _prepare_rows(self, now_ms: int, *, is_current: bool) -> bool:
-        """Does the work on rows that takes an update of its own. Returns whether there was none,
-        and the policies have seen all rows, so that this update may lease."""
-        backlog = self.backlog
-        if backlog.suspects and self.targeting.is_selecting:
-            self._isolation.waive()  # The isolated consumers might not select them.
-            self.plan.mark_partial()
-            return False
-        if not is_current:
-            return False
-        if backlog.ttl_review and not backlog.is_indexing_keys:
-            return not review_ttl(backlog.ttl_review, self.plan, now_ms)
-        return True
-
-    def _begin_leasing(
-        self,
-        consumers: ConsumerSelector,
-        now_ms: int,
-        settings: QueueSettings,
-        index: int,
-        settled: Sequence[int],
-    ) -> UpdateContext:
-        """Withholds the records of late acknowledgements, runs the selectors' scans, and returns
-        what the steps share."""
-        for row_id, bits in self.plan.late_acks.items():
-            self.backlog.withhold(row_id, bits)
-        due_retries = 0 if settings.rules is None else self.backlog.delay.take_newly_due()
-        if due_retries:
-            self._promised.add_arrived(due_retries, consumers)
-        if self.targeting.is_selecting:
-            self.targeting.search()
-        queue = self._queue
-        machine = self._store.machine
-        available = machine.stable_offset - queue.cursor + self._pending.records
-        if machine.compacted:
-            available -= machine.compacted.count(queue.cursor, machine.stable_offset)
-        if self.targeting.needs_updates:
-            available += queue.waiting_records
-        else:
-            available += self.backlog.ready.records
-        leases = self.capacity.new_builder(consumers, settings, index, available, settled)
-        leases.leased_rows = self.plan.leased_rows  # One list serves leases and evictions.
-        return UpdateContext(
-            queue,
-            machine,
-            self._reader,
-            self.groups,
-            self.backlog,
-            self.targeting,
-            self._room,
-            settings,
-            now_ms,
-            self._classifies_all,
-            leases,
-            self.plan,
-        )
-
-    def _end_leasing(self, update: UpdateContext) -> None:
-        """Copies the leases into the plan, and charges the work budget for sending them."""
-        plan = update.plan
-        leases = update.leases
-        plan.granted = tuple(leases.granted)
-        plan.selected = tuple(leases.selected)
-        plan.grant_terms = tuple(leases.grant_terms)
-        plan.capacity = 0 if self.capacity.is_closed else leases.capacity + leases.withheld
-        plan.lacks_allowance = leases.withheld > 0 and leases.capacity <= 0
-        self.recalls.leased(leases.priority_min)
-        if self._promised.count:
-            self._promised.remove_leased(leases.consumers.granted_records - plan.granted_before)
-        if plan.sorted and update.settings.rules is not None:
-            self._promised.add_promoted(plan.sorted)
-        share = leases.count / LEASES_PER_TURN + self.sizes.read_bytes / TURN_BYTES
-        self._reader.budget.spend_ahead(share)
 
     def _supply(self, settings: QueueSettings) -> Supply:
         """Returns the records of the highest priority that the plan has left for further credit."""
