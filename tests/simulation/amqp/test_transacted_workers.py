@@ -10,6 +10,7 @@ from node.protocols.amqp import methods as m
 from tests.simulation.amqp.consumers import fill, qos
 from tests.simulation.amqp.harness import with_amqp
 from tests.simulation.message_cost.clients import Amqp
+from tests.simulation.message_cost.meter import cost_of
 from tests.simulation.message_cost.shapes import with_fixed_delays
 
 _QUORUM = {"x-queue-type": "quorum"}
@@ -48,6 +49,20 @@ async def test_a_stalled_worker_keeps_only_its_prefetch(cluster):
     rest = await _commit_jobs(await _worker(cluster, leader_id % 3 + 1), 49)
     assert len({*first, held.body, *rest}) == 200
     assert not stalled.pending()
+
+
+@pytest.mark.longer
+@with_fixed_delays
+async def test_the_leader_plans_no_update_for_most_commits_of_a_fast_worker(cluster):
+    jobs = Amqp(cluster, "jobs")
+    await jobs.create()
+    leader_id = await jobs.leader_id()
+    await fill(await cluster.channel(leader_id), "jobs", 400, arguments=_QUORUM, durable=True)
+    worker = await _worker(cluster, leader_id)
+    await _commit_jobs(worker, 150)
+    cost = await cost_of(cluster, _commit_jobs(worker, 100), messages=100)
+    plans = cost.functions["node/delivery/queue/leader/queue_leader.py", "QueueLeader.build_update"]
+    assert 0 < plans < 0.3
 
 
 def _coordinators_with_rows(cluster):

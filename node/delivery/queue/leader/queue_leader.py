@@ -361,7 +361,17 @@ class QueueLeader:
         """Catches up after a transaction has taken records from this session, or has ended."""
         self.sync_from_state()
         self.sessions.report_held_records([session_id])
-        self.wake()
+        if not self._only_awaits_credit():
+            self.wake()
+
+    def _only_awaits_credit(self) -> bool:
+        """Returns whether an update after a transaction would be wasted. One is needed for records
+        that it has returned, and for consumers that wait for something other than credit."""
+        if self.queue.waiting or self.queue.dead_letters or self.reserves.exist:
+            return False
+        if not self.consumers or self.consumers.active_session_id:
+            return False
+        return self.planner.awaits_credit
 
     def purged(self, spared_below: int) -> None:
         """Catches up after a purge. It has spared the leases with ids below `spared_below`, whose
