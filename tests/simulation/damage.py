@@ -89,7 +89,7 @@ def instance_keys(node: SimNode, name: str, kind: bytes = b"") -> list[bytes]:
 async def node_leading(cluster: SimCluster, name: str) -> SimNode:
     def leaders() -> list[SimNode]:
         hosts = ((node, instance_of(node.broker, name)[0]) for node in cluster.nodes.values())
-        return [node for node, host in hosts if host and host.store.may_create]
+        return [node for node, host in hosts if host and host.store.leadership.may_create]
 
     await cluster.until(leaders, "a leader")
     await asyncio.sleep(5)  # Leaderships return to their preferred nodes.

@@ -232,7 +232,7 @@ class InstanceReader:
         shared = host.store
         assert isinstance(shared, SharedStore)
         try:
-            store = shared.partial_instance(topic.number)
+            store = shared.cache.load(topic.number)
             local = LocalReplica(host.group, store, host.log, topic.number, 0)
             rows = monitored_subscriptions(catalog, topic)
             return completed(read_partition(catalog, topic, local, rows, scans=True))

@@ -54,7 +54,7 @@ class BulkWriter:
         """Returns whether the instance is empty, and its content small. Raises CorruptRow."""
         if len(content.batches.batches) > _ENTRY_COMMANDS or content.ByteSize() > _ENTRY_BYTES:
             return False
-        return number not in self._imported and self._store.is_new(number)
+        return number not in self._imported and self._store.leadership.is_new(number)
 
     async def add_import(self, topic: Topic, commands: Sequence[c.Command]) -> bool:
         """Adds all commands of an instance that `may_import` has accepted."""
@@ -86,7 +86,7 @@ class BulkWriter:
         if shared_batch != self._shared_batch:
             await self.send()
             self._shared_batch = shared_batch
-        if not self._store.is_parked(topic.number):
+        if not self._store.leadership.is_parked(topic.number):
             return False
         data = codec.mirrored(data, source_index)
         command = codec.decode(data)

@@ -198,10 +198,11 @@ class GroupAppender:
     async def _prepare(self, host: LocalReplica, term: int, copies: list[_Copy]) -> None:
         """Builds the commands, which are valid only until the event loop runs again."""
         shared = cast(SharedStore, host.store)
-        if shared.parking and any(copy.number in shared.parking for copy in copies):
+        parking = shared.leadership.parking
+        if parking and any(copy.number in parking for copy in copies):
             await shared.log_parking()  # Steady copies would otherwise load them again and again.
         to_load = self._prepare_parked(host, term, copies)
-        unloaded = [copy for copy in to_load if copy.number not in shared.held]
+        unloaded = [copy for copy in to_load if copy.number not in shared.cache.held]
         if len(unloaded) > _LOADS_PER_STEP:
             # Loading this many yields to the event loop, so the commands must be built again.
             async for copy in paced(unloaded):
@@ -231,7 +232,7 @@ class GroupAppender:
                 continue
             if copy.append.origin is not None and not self._takes_letters(host, copy):
                 continue
-            if shared.is_parked(copy.number):
+            if shared.leadership.is_parked(copy.number):
                 copy.command = self._node.parked.prepare(host, topic, copy.append)
             if copy.command is None and not self._catalog.is_passive(copy.number):
                 to_load.append(copy)
@@ -247,9 +248,10 @@ class GroupAppender:
     def _load(self, shared: SharedStore, copy: _Copy) -> LocalReplica | None:
         """Returns the loaded instance. A copy counts as use of it, which delays its parking, only
         if the copy cannot be stored while the instance is parked."""
-        if copy.number in shared.held:
+        if copy.number in shared.cache.held:
             return self._router.led_here(copy.group_id, loads=False)
-        return self._router.instances.get(copy.group_id, is_brief=not shared.is_parked(copy.number))
+        is_parked = shared.leadership.is_parked(copy.number)
+        return self._router.instances.get(copy.group_id, is_brief=not is_parked)
 
     def _admit(self, local: LocalReplica, append: Append) -> InstanceCommand | None:
         """Asks the queues of a loaded instance for room, and for leases."""

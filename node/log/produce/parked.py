@@ -29,7 +29,8 @@ from node.store.replica.instance import InstanceStore
 from node.store.replica.local import LocalReplica
 from node.store.replica.rows import row_features
 from node.store.replica.shared_entries import InstanceCommand
-from node.store.replica.shared_store import NOTHING_PROPOSED, SharedStore
+from node.store.replica.shared_leadership import NOTHING_PROPOSED
+from node.store.replica.shared_store import SharedStore
 from node.v1.command_pb2 import Columns
 
 # An instance is woken after this many commands, so that its queues never have much to classify.
@@ -58,7 +59,7 @@ class ParkedAppends:
         if host is None:
             return None
         assert isinstance(host.store, SharedStore)
-        is_parked = host.store.is_parked(topic_of_instance(group_id))
+        is_parked = host.store.leadership.is_parked(topic_of_instance(group_id))
         return host if is_parked and host.group.is_leader else None
 
     def prepare(self, host: LocalReplica, topic: Topic, append: Append) -> InstanceCommand | None:
@@ -81,7 +82,7 @@ class ParkedAppends:
         shared = host.store
         assert isinstance(shared, SharedStore)
         number = topic.number
-        store = shared.partial_instance(number)
+        store = shared.cache.load(number)
         if store.machine.machine_version < features.SERVED_VERSION_MIN:
             self._instances.open(host, [topic])
         settings = effective_settings(self._catalog, topic)
@@ -95,7 +96,7 @@ class ParkedAppends:
 
         # Bound the backlog from above, including the appends that are not applied yet.
         machine = store.machine
-        proposed = shared.proposed.get(number, NOTHING_PROPOSED)
+        proposed = shared.leadership.proposed.get(number, NOTHING_PROPOSED)
         added_bytes = proposed.batch_bytes + len(append.batch)
         records = machine.next_offset - machine.first_offset + proposed.records
         records += append.record_count
@@ -149,7 +150,7 @@ class ParkedAppends:
 
     def _is_uncompressed(self, shared: SharedStore, number: int) -> bool:
         """Returns whether the stored size is known to be an upper bound for that of the bodies."""
-        store = shared.partial_instance(number)
+        store = shared.cache.load(number)
         key = number, shared.leader_term
         end = max(self._uncompressed_ends.get(key, 0), store.machine.first_offset)
         rows = store.index.rows(end) if end < store.machine.next_offset else ()

@@ -374,7 +374,7 @@ def _find_trim_offset(store: PartitionStore, trim: pb.EntryTrim) -> None:
 
 def _is_unused(shared: SharedStore, number: int) -> bool:
     """Returns whether an instance has had no command but the one that has set its version."""
-    return number not in shared.proposed and shared.command_count(number) <= 1
+    return number not in shared.leadership.proposed and shared.cache.command_count(number) <= 1
 
 
 async def _await_transactions(store: PartitionStore) -> None:

@@ -157,14 +157,14 @@ class PartitionRestore:
         for _ in range(_BACKLOG_PAUSES_MAX):
             counters = self._catalog.shared.counters
             notices = counters.next_notices[slot] - counters.first_notices[slot]
-            awaiting_load = len(store.awake) - len(store.held)
+            awaiting_load = len(store.awake) - len(store.cache.held)
             if max(awaiting_load, notices // 2) <= _BACKLOG_MAX:
                 return
             await asyncio.sleep(_BACKLOG_PAUSE_S)
 
 
 def _is_imported(store: SharedStore, number: int) -> bool:
-    return store.exists(number) and store.partial_instance(number).machine.imports.is_complete
+    return store.cache.exists(number) and store.cache.load(number).machine.imports.is_complete
 
 
 def _check_batches(page: pb.BackupBatches) -> None:

@@ -194,9 +194,9 @@ class QueueCounter:
         topic = self.router.catalog.topic(number)
         if topic is None or not topic.is_shared or not isinstance(shared, SharedStore):
             return None
-        if not shared.is_resting(number, self.cluster.time.now_ms()):
+        if not shared.leadership.is_resting(number, self.cluster.time.now_ms()):
             return None
-        return LocalReplica(host.group, shared.partial_instance(number), host.log, number, 0)
+        return LocalReplica(host.group, shared.cache.load(number), host.log, number, 0)
 
 
 def _described(

@@ -303,12 +303,12 @@ def _shared_gauges(catalog: TopicCatalog, replicas: Iterable[LocalReplica]) -> I
     yield gauge(
         "loaded_instances",
         "Shared topics whose state is in the memory of this node.",
-        sum(store.loaded_count for store in stores),
+        sum(store.cache.loaded_count for store in stores),
     )
     yield gauge(
         "loaded_instance_bytes",
         "Estimated memory of the loaded shared topics, including those that are in use.",
-        sum(store.memory_bytes() for store in stores),
+        sum(store.cache.memory_bytes() for store in stores),
     )
     yield gauge(
         "awake_instances",

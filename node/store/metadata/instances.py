@@ -121,7 +121,7 @@ class Instances:
             return None
         shared = host.store
         assert isinstance(shared, SharedStore)
-        if not shared.may_serve(number):
+        if not shared.leadership.may_serve(number):
             return None
         self.open(host, [topic])
         group = InstanceGroup(host.raft, shared, number, self._ended)
@@ -153,7 +153,8 @@ class Instances:
             raise NotLeader("leadership was lost meanwhile")
         headers = {command.number: command.header for command in commands}
         for number, data in headers.items():
-            may_change = shared.is_new(number) if images else shared.may_serve(number)
+            leadership = shared.leadership
+            may_change = leadership.is_new(number) if images else leadership.may_serve(number)
             if not may_change or self._topic_of(shared.id_of(number)) is None:
                 raise Transferring("a topic has changed meanwhile")
             self._replicas.gate(number, shared, data)
@@ -245,7 +246,7 @@ class Instances:
     def _leader_changed(self, host_id: int) -> None:
         host = self._replicas.get(host_id)
         if host and isinstance(host.store, SharedStore):
-            for store, _ in list(host.store.held.values()):
+            for store, _ in list(host.store.cache.held.values()):
                 self.notify(store.group_id)
 
     def _catalog_changed(self, changes: Changes) -> None:
@@ -261,7 +262,7 @@ class Instances:
         if topic is None:
             return False
         is_filled = topic.is_hidden or topic.mirror
-        return bool(is_filled) or not group.shared.needs_upgrade(topic.number)
+        return bool(is_filled) or not group.shared.leadership.needs_upgrade(topic.number)
 
     def close(self) -> None:
         for loaded in list(self._loaded.values()):

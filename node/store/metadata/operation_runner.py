@@ -121,11 +121,11 @@ class OperationRunner:
             topic = self.parked_topic(host, number)
             if topic is not None and not self._is_opened_by_append(host.store, topic):
                 self._instances.open(host, [topic])  # proposes any opening that it lacks
-            if (opening := host.store.openings.get(number)) is not None:
+            if (opening := host.store.leadership.openings.get(number)) is not None:
                 await asyncio.wait([opening])
-                topic = self.parked_topic(host, number) if host.store.exists(number) else None
+                topic = self.parked_topic(host, number) if host.store.cache.exists(number) else None
             # With commands in flight (`proposed`), the state on disk is not the latest.
-            if topic is not None and number not in host.store.proposed:
+            if topic is not None and number not in host.store.leadership.proposed:
                 return await operation.run_parked(host, topic, request)
         return None
 
@@ -138,12 +138,12 @@ class OperationRunner:
     def _is_opened_by_append(self, shared: SharedStore, topic: Topic) -> bool:
         """Returns whether an instance is new and has no queue, so that its first append need not
         wait for the opening. Raises CorruptRow."""
-        return shared.is_new(topic.number) and owning_queue(self._catalog, topic) is None
+        return shared.leadership.is_new(topic.number) and owning_queue(self._catalog, topic) is None
 
     def parked_topic(self, host: LocalReplica, number: int) -> Topic | None:
         """Returns a writable topic whose instance is parked in a shared group that is led here."""
         assert isinstance(host.store, SharedStore)
-        topic = self._catalog.topic(number) if host.store.is_parked(number) else None
+        topic = self._catalog.topic(number) if host.store.leadership.is_parked(number) else None
         return topic if topic and topic.is_shared and not self._catalog.is_passive(number) else None
 
     async def _run_with_repair(

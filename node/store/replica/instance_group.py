@@ -18,7 +18,8 @@ from node.partition.commands import Append, Command
 from node.store.replica import codec, retained_entries
 from node.store.replica.instance import InstanceStore
 from node.store.replica.shared_entries import InstanceCommand, for_instances, merge_commands
-from node.store.replica.shared_store import NOTHING_PROPOSED, Proposed, SharedStore
+from node.store.replica.shared_leadership import NOTHING_PROPOSED, Proposed
+from node.store.replica.shared_store import SharedStore
 from node.store.replica.store import PartitionStore
 from node.v1.shared_pb2 import AtomicEntry, CopiesReceipt, InstanceImage
 
@@ -49,19 +50,19 @@ class InstanceGroup:
         self.gate: Callable[[bytes], None] | None = None  # may reject a proposal by raising
         self._ended = ended
         self._end_reason: BaseException | None = None  # None until `end`
-        shared.held[number] = self.store, self.end
+        shared.cache.hold(self.store, self.end)
         host.set_may_lag(False)  # A replica with readers must learn of commits at once.
         self.store.set_leader_term(shared.leader_term)
         # Take over the count of the commands that were proposed while the instance was not held.
-        if (proposed := shared.proposed.get(number)) is not None:
+        if (proposed := shared.leadership.proposed.get(number)) is not None:
             self.store.proposed_index = proposed.last_index
 
     def end(self) -> None:
         """Makes the instance look like a replica that was removed from this node."""
         if self._end_reason is None:
             self._end_reason = ConnectionError("the partition was unloaded")
-            self.shared.release(self.store.number)
-            if not self.shared.held:
+            self.shared.cache.release(self.store.number)
+            if not self.shared.cache.held:
                 self.host.set_may_lag(True)
             self._ended(self)
 
@@ -196,20 +197,20 @@ def _counting_in_flight(shared: SharedStore, commands: Sequence[InstanceCommand]
     unheld: dict[int, Proposed] = {}
     for addressed in commands:
         number = addressed.number
-        if number in shared.held:
+        if number in shared.cache.held:
             continue
-        earlier = unheld.get(number) or shared.proposed.get(number, NOTHING_PROPOSED)
+        earlier = unheld.get(number) or shared.leadership.proposed.get(number, NOTHING_PROPOSED)
         last_index, records, batch_bytes = earlier
         if type(addressed.command) is Append:
             records += addressed.command.record_count
             batch_bytes += len(addressed.command.batch)
         if not last_index:  # No command is in flight, so the count continues from the applied ones.
-            last_index = shared.command_count(number)
+            last_index = shared.cache.command_count(number)
         unheld[number] = Proposed(last_index + 1, records, batch_bytes)
     yield
-    shared.proposed.update(unheld)
+    shared.leadership.proposed.update(unheld)
     for addressed in commands:
         if addressed.number not in unheld:
-            store, _ = shared.held[addressed.number]
+            store, _ = shared.cache.held[addressed.number]
             store.proposed_index += 1
             store.proposed_bytes += addressed.size

@@ -47,13 +47,20 @@ class LocalReplica:
     @property
     def has_unadmitted_appends(self) -> bool:
         """Whether appends from before the instance was loaded are still in flight."""
-        return isinstance(self.group, InstanceGroup) and self.topic in self.group.shared.proposed
+        return (
+            isinstance(self.group, InstanceGroup)
+            and self.topic in self.group.shared.leadership.proposed
+        )
 
     @property
     def opening(self) -> asyncio.Future[object] | None:
         """The proposal of an instance's first commands, while it is in flight."""
         group = self.group
-        return group.shared.openings.get(self.topic) if isinstance(group, InstanceGroup) else None
+        return (
+            group.shared.leadership.openings.get(self.topic)
+            if isinstance(group, InstanceGroup)
+            else None
+        )
 
     def moves_back(self) -> None:
         """Announces that the next proposal may move a subscription to an earlier offset."""

@@ -69,7 +69,9 @@ class MissedTrims:
         for number in request.numbers:
             try:
                 machine = (
-                    store.machine_of(number) if isinstance(store, SharedStore) else store.machine
+                    store.cache.machine_of(number)
+                    if isinstance(store, SharedStore)
+                    else store.machine
                 )
                 ranges = trimmed_ranges(machine)
             except CorruptRow as error:

@@ -217,7 +217,7 @@ class CompactionSweeper:
                 number = int.from_bytes(name[1:])  # the topic's number follows UNSWEPT
                 is_done &= await self._sweep_instance(local, shared, number)
             begin = names[-1] + b"\0"  # the lowest name after the last one
-            shared.unload_unused()
+            shared.cache.unload_unused()
         if is_done:
             self._swept_indexes[local.group_id] = index
 
@@ -232,7 +232,11 @@ class CompactionSweeper:
             return local.group.failure is None and shared.machine is machine_at_start
 
         def load_instance() -> InstanceStore | None:
-            return shared.instance(number) if is_same_replica() and shared.exists(number) else None
+            return (
+                shared.instance(number)
+                if is_same_replica() and shared.cache.exists(number)
+                else None
+            )
 
         await pause_if_due(BACKGROUND_PAUSE_S)
         if (store := load_instance()) is None:

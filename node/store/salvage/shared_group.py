@@ -1,8 +1,8 @@
 """Makes the replica of a shared group usable, so that damage costs only the instances that it hit.
 
-An instance's *head* is the page with its saved state. replica/shared_store.py lists the other
-pages. An instance is *awake*, *parked* until its due time, or *sealed* against writes because its
-topic moves to a group of its own.
+An instance's *head* is the page with its saved state. replica/shared_store.py describes the other
+parts of a group. An instance is *awake*, *parked* until its due time, or *sealed* against writes
+because its topic moves to a group of its own.
 
 A replica that is whole is left as it is. In any other, each instance is replayed by itself from its
 head, and a checkpoint at the end of the log replaces the log. Only one instance is in memory at a
@@ -20,12 +20,13 @@ from cluster.interfaces import Engine, Entry, EntryKind
 from node.store.metadata.topics.model import Subscription
 from node.store.replica import codec
 from node.store.replica.atomic_entries import is_held
+from node.store.replica.due_index import due_name
 from node.store.replica.instance import head_name, unswept_name
+from node.store.replica.instance_cache import STATE
 from node.store.replica.instance_index import InstanceIndex
 from node.store.replica.instance_sizes import Figure
 from node.store.replica.retained_entries import RETAINED
 from node.store.replica.shared_entries import decode_entry
-from node.store.replica.shared_store import STATE, due_name
 from node.store.replica.store import is_recovery
 from node.store.salvage.atomic_entries import note_aborted_entries
 from node.store.salvage.instance import FIRST_VERSION, GroupLog, Logged, StoredInstance

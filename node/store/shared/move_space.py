@@ -115,9 +115,9 @@ class MoveSpace:
             held.close()
 
     def _copy_bytes(self, shared: SharedStore, number: int) -> int:
-        if not shared.exists(number):
+        if not shared.cache.exists(number):
             return 0
-        store = shared.partial_instance(number)
+        store = shared.cache.load(number)
         batches = min(store.machine.count_records(), store.machine.applied_index)
         size = store.stored_bytes() + batches * BATCH_OVERHEAD_BYTES
         return min(size, self._account.used_bytes())  # The engine compresses small batches.

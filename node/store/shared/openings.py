@@ -62,9 +62,10 @@ class InstanceOpener:
         for topic in topics:
             if not topic.is_shared or topic.is_hidden or topic.mirror:
                 continue
-            if shared.is_new(topic.number) and not self._catalog.is_passive(topic.number):
+            is_new = shared.leadership.is_new(topic.number)
+            if is_new and not self._catalog.is_passive(topic.number):
                 commands += self._commands(shared, topic)
-            elif shared.needs_upgrade(topic.number):
+            elif shared.leadership.needs_upgrade(topic.number):
                 commands.append(_upgrade(shared, topic.number))
         if not commands:
             return
@@ -73,12 +74,12 @@ class InstanceOpener:
         else:
             proposal = propose_commands(host.raft, shared, commands)
         openings = dict.fromkeys((command.number for command in commands), proposal)
-        shared.openings.update(openings)
-        proposal.add_done_callback(partial(_forget, shared.openings, openings))
+        shared.leadership.openings.update(openings)
+        proposal.add_done_callback(partial(_forget, shared.leadership.openings, openings))
 
     def _commands(self, shared: SharedStore, topic: Topic) -> list[InstanceCommand]:
         """Returns a topic's opening, with the time at which to check its queue for idle expiry."""
-        store = shared.partial_instance(topic.number)
+        store = shared.cache.load(topic.number)
         stamp = store.parked_stamp()
         assert stamp is not None, "an empty instance has no time to correct"
         commands: list[Command] = []
@@ -111,7 +112,7 @@ class InstanceOpener:
 
 
 def _upgrade(shared: SharedStore, number: int) -> InstanceCommand:
-    data = shared.partial_instance(number).due_upgrade()
+    data = shared.cache.load(number).due_upgrade()
     assert data is not None, f"instance {number} needs no upgrade"
     return InstanceCommand(number, codec.decode(data), data, stays_parked=True)
 

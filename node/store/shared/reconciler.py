@@ -108,7 +108,7 @@ class SharedReconcilers:
 class _Reconciler:
     """The reconciler of one group for one term of leadership. Instances go by topic number.
 
-    A due time of 0 means never. Until the store's `may_create` is set, this node's catalog may be
+    A due time of 0 means never. Until `leadership.may_create` is set, this node's catalog may be
     stale, so the absence of a topic proves nothing.
     """
 
@@ -117,7 +117,7 @@ class _Reconciler:
     ) -> None:
         assert isinstance(host.store, SharedStore)
         self.woken = asyncio.Event()  # starts the next round
-        self.parking = host.store.parking  # the due times of unloaded instances, yet to be logged
+        self.parking = host.store.leadership.parking
         self._cluster = cluster
         self._catalog = catalog
         self._instances = instances
@@ -153,7 +153,7 @@ class _Reconciler:
 
     def open_new(self) -> None:
         """Opens new instances ahead of the next round, because their clients will use them now."""
-        if not (self.leads and self._store.may_create):
+        if not (self.leads and self._store.leadership.may_create):
             return
         pending = self._notices()
         fresh = range(max(pending.start, self._opened_notices), pending.stop)[:_CHANGES_PER_ENTRY]
@@ -164,12 +164,13 @@ class _Reconciler:
 
     def _open(self, numbers: Iterable[int]) -> None:
         """Opens the new instances among these. An old one is raised only when it is used."""
-        topics = map(self._catalog.topic, filter(self._store.is_new, dict.fromkeys(numbers)))
+        new = filter(self._store.leadership.is_new, dict.fromkeys(numbers))
+        topics = map(self._catalog.topic, new)
         self._instances.open(self._host, filter(None, topics))
 
     def park(self, number: int, due_at_ms: int) -> None:
         """Queues the parking of an instance that is being unloaded, for the next round to log."""
-        if self._store.may_create:
+        if self._store.leadership.may_create:
             self._measure(number)
             self.parking[number] = due_at_ms
         else:  # The catalog may lack a change whose notice is already forgotten.
@@ -213,13 +214,18 @@ class _Reconciler:
                 if forgotten := self._forgotten_moves():
                     await self._repeat_moves(forgotten)
                     wait_s = 0.0
-            if self.parking or self._to_delete or self.has_notices or not self._store.may_create:
+            if (
+                self.parking
+                or self._to_delete
+                or self.has_notices
+                or not self._store.leadership.may_create
+            ):
                 wait_s = 0.0
             if wait_s is None:
                 await self.woken.wait()
             elif wait_s:
                 await wait_at_most(wait_s, self.woken.wait())
-            await asyncio.sleep(_PAUSE_S if self._store.may_create else 0)
+            await asyncio.sleep(_PAUSE_S if self._store.leadership.may_create else 0)
 
     async def _log_parking(self) -> None:
         async with self._proposing:
@@ -229,11 +235,11 @@ class _Reconciler:
 
     async def _catch_up(self) -> None:
         """Refreshes the catalog once per term. `may_create` then says that it is current."""
-        if not self._store.may_create:
+        if not self._store.leadership.may_create:
             with suppress(ControllerUnavailable):
                 await self._cluster.controller.refresh(timeout_ms=_CONTROLLER_TIMEOUT_MS)
                 if self.leads:
-                    self._store.may_create = True
+                    self._store.leadership.may_create = True
 
     async def _propose_changes(self) -> None:
         """Logs in one entry which instances are parked, woken, sealed and deleted."""
@@ -244,7 +250,8 @@ class _Reconciler:
         changes = InstanceChanges()
         with suppress(CorruptRow):  # They are woken instead, and loading reports the damage.
             self._open(noticed)
-        openings = {store.openings[number]: None for number in noticed if number in store.openings}
+        in_flight = store.leadership.openings
+        openings = {in_flight[number]: None for number in noticed if number in in_flight}
         parking = dict(islice(self.parking.items(), _CHANGES_PER_ENTRY))
         self._add_unloaded(changes, parking)
         self._add_noticed(changes, noticed)
@@ -272,7 +279,7 @@ class _Reconciler:
     def _add_unloaded(self, changes: InstanceChanges, parking: dict[int, int]) -> None:
         """Parks the unloaded instances, except those that are in use again."""
         for number, due_at_ms in parking.items():
-            if number not in self._store.held and self._must_log_parking(number, due_at_ms):
+            if number not in self._store.cache.held and self._must_log_parking(number, due_at_ms):
                 self._add_parked(changes, number, due_at_ms)
                 if number in self._sizes:
                     changes.sizes.append(self._sizes[number])
@@ -290,7 +297,7 @@ class _Reconciler:
                 continue  # The end of the move, restore or mirror leaves another notice.
             elif is_new and self._park_new(topic, changes):
                 continue
-            elif number not in store.held or number not in store.awake:
+            elif number not in store.cache.held or number not in store.awake:
                 changes.woken.append(number)
 
     def _park_new(self, topic: Topic, changes: InstanceChanges) -> bool:
@@ -300,11 +307,11 @@ class _Reconciler:
         number = topic.number
         with suppress(*OF_ONE_GROUP):
             if not topic.restored_by:
-                return number in store.openings or store.exists(number)
-            if store.is_parked(number) and number not in store.proposed:
-                rest_ms = time_to_work_ms(self._catalog, topic, store.partial_instance(number))
+                return number in store.leadership.openings or store.cache.exists(number)
+            if store.leadership.is_parked(number) and number not in store.leadership.proposed:
+                rest_ms = time_to_work_ms(self._catalog, topic, store.cache.load(number))
                 due_at_ms = self._instances.due_at_ms(rest_ms)
-                if due_at_ms and not 0 < store.due_at_ms(number) < due_at_ms:
+                if due_at_ms and not 0 < store.due.time_ms(number) < due_at_ms:
                     self._add_parked(changes, number, due_at_ms)
                 return due_at_ms is not None
         return False
@@ -351,7 +358,7 @@ class _Reconciler:
     def _unsealed(self) -> list[int]:
         """Returns the moving instances that are not sealed yet. It waits for a current catalog, or
         it could seal an empty instance in the place of one that has moved."""
-        moving = self._catalog.moving_topics() if self._store.may_create else ()
+        moving = self._catalog.moving_topics() if self._store.leadership.may_create else ()
         own = (
             topic.number for topic in moving if slot_of_instance(topic.group_ids[0]) == self._slot
         )
@@ -359,7 +366,8 @@ class _Reconciler:
 
     def _forgotten_moves(self) -> list[Topic]:
         """Returns the sealed topics whose BeginMove the controller lost in a forced recovery."""
-        topics = map(self._catalog.topic, self._store.sealed if self._store.may_create else ())
+        sealed = self._store.sealed if self._store.leadership.may_create else ()
+        topics = map(self._catalog.topic, sealed)
         return [topic for topic in topics if topic is not None and topic.is_shared]
 
     async def _repeat_moves(self, topics: list[Topic]) -> None:
@@ -385,7 +393,7 @@ class _Reconciler:
         """
         if number in self._store.awake:
             return True
-        stored_ms = self._store.due_at_ms(number)
+        stored_ms = self._store.due.time_ms(number)
         is_ahead_of_scan = not stored_ms or (stored_ms, number) >= self._next_due
         return not is_ahead_of_scan or abs(stored_ms - due_at_ms) > _SAME_DUE_MS
 
@@ -393,7 +401,9 @@ class _Reconciler:
         """Returns whether an instance was used and unloaded again while `changes` were
         replicated."""
         store = self._store
-        return number in store.awake and number not in store.held and number not in changes.woken
+        return (
+            number in store.awake and number not in store.cache.held and number not in changes.woken
+        )
 
     def _load_some(self) -> float | None:
         """Loads some awake or due instances. Returns the seconds until the next is due, or None."""
@@ -402,13 +412,13 @@ class _Reconciler:
         self._recent_loads = {
             number: loaded_at
             for number, loaded_at in self._recent_loads.items()
-            if number in store.held and now - loaded_at < _SETTLE_S
+            if number in store.cache.held and now - loaded_at < _SETTLE_S
         }
         room = min(_LOADS_PER_ROUND, _UNSETTLED_MAX - len(self._recent_loads))
         wait_s = self._take_due(room)
         for number in list(islice(self._to_load, room)):
             del self._to_load[number]
-            if number not in store.held:
+            if number not in store.cache.held:
                 self._load(number, now)
         return 0.0 if self._to_load else wait_s
 
@@ -417,7 +427,7 @@ class _Reconciler:
         store = self._store
         if self._instances.get(store.id_of(number), is_brief=True) is not None:
             self._recent_loads[number] = now
-        elif not store.may_create:
+        elif not store.leadership.may_create:
             self._to_load[number] = None
         elif self._catalog.is_group_deleted(store.id_of(number)):
             self._to_delete[number] = None
@@ -425,7 +435,8 @@ class _Reconciler:
             topic = self._catalog.topic(number)
             is_shared = topic is not None and topic.is_shared
             with suppress(*OF_ONE_GROUP):  # The attempt has reported the damage.
-                if is_shared and (store.is_new(number) or store.needs_upgrade(number)):
+                leadership = store.leadership
+                if is_shared and (leadership.is_new(number) or leadership.needs_upgrade(number)):
                     self._to_load[number] = None  # Its opening was refused.
 
     def _take_due(self, count: int) -> float | None:
@@ -434,7 +445,7 @@ class _Reconciler:
         now_ms = self._cluster.time.now_ms()
         due = dict[int, None]()
         wait_s = None
-        for due_at_ms, number in self._store.due_from(*self._next_due):
+        for due_at_ms, number in self._store.due.scan_from(*self._next_due):
             if due_at_ms > now_ms or len(due) >= count:
                 wait_s = min(max(0.0, (due_at_ms - now_ms) / 1000), _WAIT_S_MAX)
                 break

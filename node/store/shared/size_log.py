@@ -33,7 +33,7 @@ async def log_instance_sizes(router: PartitionRouter) -> None:
     for host in hosts:
         shared = host.store
         assert isinstance(shared, SharedStore)
-        in_use = [number for number in shared.held if number in shared.awake]
+        in_use = [number for number in shared.cache.held if number in shared.awake]
         for numbers in slices(in_use, _SIZES_PER_ENTRY):
             await pause_if_due()
             with suppress(*_IGNORED_ERRORS):
@@ -46,7 +46,7 @@ def _changed_sizes(
     catalog: TopicCatalog, shared: SharedStore, numbers: Iterable[int]
 ) -> Iterator[InstanceSize]:
     for number in numbers:
-        topic = catalog.topic(number) if number in shared.held else None
+        topic = catalog.topic(number) if number in shared.cache.held else None
         if topic is None:
             continue
         namespace = namespace_of(topic.name)

@@ -23,7 +23,7 @@ async def listed(cluster):
 
 
 def held(cluster):
-    return sum(len(local.store.held) for local in shared_replicas(cluster))
+    return sum(len(local.store.cache.held) for local in shared_replicas(cluster))
 
 
 def figures(info):

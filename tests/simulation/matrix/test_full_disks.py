@@ -108,7 +108,9 @@ async def until_stored(cluster, name, count):
         if (topic := broker.catalog.topic_by_name(f"default/{name}")) is None:
             return count == 0
         host = broker.replicas.of_raft_group(broker.catalog.host_of(topic.group_ids[0]))
-        machine = host.store.machine_of(topic.number) if topic.is_shared else host.store.machine
+        machine = (
+            host.store.cache.machine_of(topic.number) if topic.is_shared else host.store.machine
+        )
         return machine.count_records() == count
 
     await cluster.until(lambda: all(map(has_count, cluster.brokers())), name, within_s=90)

@@ -157,7 +157,7 @@ async def test_messages_neither_load_an_offline_session_nor_delay_its_expiry(clu
     for payload in numbers(6):
         await asyncio.sleep(1)
         await publish(cluster, payload)
-        assert not any(one.store.held for one in shared_replicas(cluster))
+        assert not any(one.store.cache.held for one in shared_replicas(cluster))
     await cluster.until(lambda: queue_of(cluster, "device") is None, "an expiry")
     assert now() == pytest.approx(expires_at, abs=0.5)
 

@@ -2,7 +2,7 @@ import pytest
 
 from node.store.metadata import instances
 from node.store.metadata.shared import apply, rows
-from node.store.replica import shared_store
+from node.store.replica import instance_cache
 from node.store.replica.instance import InstanceStore
 from node.store.shared import reconciler
 
@@ -13,9 +13,9 @@ def small_limits(monkeypatch):
     monkeypatch.setattr(apply, "SHARED_GROUPS", 2)
     monkeypatch.setattr(apply, "CONSECUTIVE_TOPICS", 2)
     monkeypatch.setattr(rows, "CACHED_TOPICS_MAX", 3)
-    monkeypatch.setattr(shared_store, "LOADS_PER_CHECKPOINT", 4)
-    monkeypatch.setattr(shared_store, "SPARE_INSTANCES", 1)
-    monkeypatch.setattr(shared_store, "REUSE_MS", 0)
+    monkeypatch.setattr(instance_cache, "LOADS_PER_CHECKPOINT", 4)
+    monkeypatch.setattr(instance_cache, "SPARE_INSTANCES", 1)
+    monkeypatch.setattr(instance_cache, "REUSE_MS", 0)
     monkeypatch.setattr(instances, "IDLE_S", 1.0)
     monkeypatch.setattr(reconciler, "FORGET_NOTICES_MIN", 2)
 

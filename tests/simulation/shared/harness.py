@@ -14,7 +14,7 @@ def shared_replicas(cluster):
 
 async def until_parked(cluster):
     def is_parked():
-        return not any(one.store.held or one.store.awake for one in shared_replicas(cluster))
+        return not any(one.store.cache.held or one.store.awake for one in shared_replicas(cluster))
 
     # A queue that can expire may stay loaded for a minute, until its idleness is marked.
     await cluster.until(is_parked, "parked instances", within_s=120)

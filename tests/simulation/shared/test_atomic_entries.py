@@ -238,7 +238,7 @@ async def test_commits_continue_while_a_queue_moves_out(cluster, *, moved):
 @pytest.mark.parametrize("damage", ["elsewhere", "state of the output"])
 @with_amqp(nodes=1, checkpoint_entries_max=1_000)
 async def test_a_salvage_skips_the_entries_that_were_aborted(cluster, *, damage, monkeypatch):
-    monkeypatch.setattr("node.store.replica.shared_store.LOADS_PER_CHECKPOINT", 1_000)
+    monkeypatch.setattr("node.store.replica.instance_cache.LOADS_PER_CHECKPOINT", 1_000)
     channel = await with_jobs(cluster, b"1", b"2", b"3")
     await channel.declare("other")
     await forward(channel)

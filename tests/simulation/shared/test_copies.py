@@ -50,7 +50,7 @@ def one_group(small_limits, monkeypatch):
 
 async def unload(broker, host):
     await broker.cluster.checkpoint(host.raft, lambda: None)
-    host.store.unload_unused()
+    host.store.cache.unload_unused()
 
 
 def backlogs(copies):
@@ -66,7 +66,9 @@ async def test_one_entry_reaches_all_queues_and_restores_none_of_them(cluster, *
     copies = await parked_queues(cluster, {}, limits, limits | REJECTING, {"priority_max": 3})
     await checkpoint_all(cluster)
     await restart_all(cluster)
-    await cluster.until(lambda: copies.leader and copies.leader.store.may_create, "a leader")
+    await cluster.until(
+        lambda: copies.leader and copies.leader.store.leadership.may_create, "a leader"
+    )
     await asyncio.sleep(1)
     await until_parked(cluster)
     await checkpoint_all(cluster)
@@ -80,7 +82,7 @@ async def test_one_entry_reaches_all_queues_and_restores_none_of_them(cluster, *
     assert await copies.queues[0].publish(b"alone") == [True]
     await asyncio.sleep(1)
     assert {one.group.applied_index for one in shared_replicas(cluster)} == {index + 2}
-    assert not any(one.store.awake or one.store.held for one in shared_replicas(cluster))
+    assert not any(one.store.awake or one.store.cache.held for one in shared_replicas(cluster))
     assert b"queues" not in tables
     assert 2 * tables.count(b"time") < tables.count(b"entries")  # Only the leader needs it.
     assert await copies.values() == [[b"even", b"alone"], [b"odd"], [b"even"], [b"odd"]]
@@ -195,7 +197,7 @@ async def test_copies_expire_on_time(cluster, *, restarts):
     await asyncio.sleep(1)
     await until_parked(cluster)
     await copies.ask(copies.request(*[batch(b"x")] * 3, batch(b"x", ttl_ms=10_000)))
-    assert not copies.leader.store.held
+    assert not copies.leader.store.cache.held
     if restarts:
         await restart_all(cluster)
     await asyncio.sleep(5)
@@ -272,7 +274,7 @@ async def test_steady_copies_let_a_queue_be_parked_again(cluster):
     for value in numbers(60):
         await copies.send(value)
         await asyncio.sleep(0.03)
-    assert not copies.leader.store.held
+    assert not copies.leader.store.cache.held
     assert await copies.values() == [numbers(60)] * 2
 
 
@@ -419,11 +421,11 @@ async def test_a_mirror_repeats_the_copies_from_the_log(source, standby):
     await standby.mirror()
     await standby.caught_up()
     mirrored = Copies(standby.cluster, copies.queues[:1])
-    commands = mirrored.leader.store.command_count(mirrored.numbers[0])
+    commands = mirrored.leader.store.cache.command_count(mirrored.numbers[0])
     for value in numbers(3):
         await copies.ask(copies.request(batch(value), batch(b"other")))
     await standby.caught_up()
-    assert mirrored.leader.store.command_count(mirrored.numbers[0]) == commands + 3
+    assert mirrored.leader.store.cache.command_count(mirrored.numbers[0]) == commands + 3
     assert await mirrored.send(b"read-only") == [0]
     await standby.promote()
     assert await copies.send(b"handed over") == [0, 1]

@@ -231,7 +231,7 @@ async def test_receipts_delays_and_duplicates_outlast_unloading(cluster):
     assert await queue.values() == []
     await until_parked(cluster)
     (local,) = shared_replicas(cluster)
-    assert list(local.store.due_from(0, 0))
+    assert list(local.store.due.scan_from(0, 0))
     assert [one.record.value for one in await queue.get(wait_ms=60_000)] == [b"later"]
 
 

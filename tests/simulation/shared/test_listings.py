@@ -188,7 +188,7 @@ async def test_parked_queues_show_their_backlog_and_stay_parked(cluster):
             ages_s = await gauge(readers, "subscription_oldest_unsettled_seconds")
             age_s = found.subscriptions[0].oldest_unsettled_ms / 1000
             assert ages_s["default/a"] == pytest.approx(age_s, abs=1)
-            assert not any(one.store.held for one in shared_replicas(cluster))
+            assert not any(one.store.cache.held for one in shared_replicas(cluster))
     assert age_s > 40
 
 

@@ -21,7 +21,7 @@ from node.partition.machine import PartitionMachine
 from node.protocols.amqp import methods as m
 from node.protocols.redis import entry_adding
 from node.store.metadata.topics.model import Topic
-from node.store.replica import shared_store
+from node.store.replica import instance_cache
 from node.store.replica.instance import InstanceStore
 from tests.simulation.amqp.harness import with_amqp
 from tests.simulation.mqtt.harness import with_mqtt
@@ -68,7 +68,7 @@ async def assert_nothing_is_left(cluster, count_alive):
     for broker in cluster.brokers():
         for group in broker.cluster.groups():
             await broker.cluster.checkpoint(group, lambda: None)
-    assert all(local.store.loaded_count <= 1 for local in shared_replicas(cluster))
+    assert all(local.store.cache.loaded_count <= 1 for local in shared_replicas(cluster))
     alive = count_alive()
     stores = [local.store for broker in cluster.brokers() for local in broker.replicas.all()]
     alive["PartitionMachine"] -= sum(not isinstance(one, InstanceStore) for one in stores)
@@ -168,5 +168,5 @@ def test_deleted_streams_do_not_wait_for_a_checkpoint(monkeypatch, count_alive):
         await asyncio.sleep(10)
         assert count_alive()["InstanceStore"] <= 4
 
-    monkeypatch.setattr(shared_store, "LOADS_PER_CHECKPOINT", 1_000)
+    monkeypatch.setattr(instance_cache, "LOADS_PER_CHECKPOINT", 1_000)
     with_redis.run(scenario, nodes=1)

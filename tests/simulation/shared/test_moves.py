@@ -38,7 +38,7 @@ async def assert_entries(client, count):
 async def until_left(cluster, topic):
     def has_left():
         stores = [local.store for local in shared_replicas(cluster)]
-        return not any(store.sealed or store.exists(topic.number) for store in stores)
+        return not any(store.sealed or store.cache.exists(topic.number) for store in stores)
 
     await cluster.until(has_left, "the deletion of the instance")
 
@@ -236,7 +236,9 @@ async def test_a_founder_with_an_old_catalog_does_not_copy_a_deleted_instance(
             await broker.cluster.checkpoint(group, lambda: None)
         await next(iter(groups)).controller.propose(BeginMove(topic_id=topic.topic_id))
         await cluster.until(
-            lambda: not any(group.machine.exists(topic.number) for _, group in groups.values()),
+            lambda: (
+                not any(group.machine.cache.exists(topic.number) for _, group in groups.values())
+            ),
             "the deletion of the instance",
         )
         is_cut_off = False

@@ -147,7 +147,7 @@ async def test_a_stream_and_its_first_entry_take_one_log_entry(cluster):
     await asyncio.sleep(1)
     assert host.group.last_index - index == 1
     for replica in shared_replicas(cluster):
-        machine = replica.store.machine_of(topic_of(cluster).number)
+        machine = replica.store.cache.machine_of(topic_of(cluster).number)
         assert (machine.machine_version, machine.next_offset) == (SERVED_VERSION_MIN, 1)
         assert not vars(machine).keys() & {"accounts", "origins", "positions", "queues"}
 

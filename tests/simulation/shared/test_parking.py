@@ -46,7 +46,7 @@ async def test_a_deleted_instance_is_not_parked_afterwards(cluster):
     number = broker.catalog.topic_by_name("default/key").number
     (local,) = shared_replicas(cluster)
     await client.call("DEL", "key")
-    await cluster.until(lambda: not local.store.exists(number), "the deletion")
+    await cluster.until(lambda: not local.store.cache.exists(number), "the deletion")
     late = InstanceChanges(parked=[number], due_at_ms=[cluster.clock.wall_ms() + _DAY_MS])
     await local.group.propose(encode_changes(late))
     assert await stored_pages(broker, local.group) == [b"g"]

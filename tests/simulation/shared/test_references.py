@@ -86,7 +86,7 @@ async def test_a_body_goes_with_its_last_copy(cluster, *, monkeypatch, point_del
     await until_stored(cluster, BODIES)
     await until_parked(cluster)
     assert copies.leader.store.sizes.total("default") > 5 * SIZE  # A quota counts every copy.
-    assert copies.leader.store.disk_bytes() < SIZE / 2
+    assert copies.leader.store.cache.disk_bytes() < SIZE / 2
 
     await api_of(cluster).queues.delete_queue(DeleteQueueRequest(name=deleted.name), ANYONE)
     await asyncio.sleep(10)
@@ -203,7 +203,7 @@ async def test_a_move_takes_the_bodies_along(cluster):
     copies = await filled(cluster)
     await until_stored(cluster, BODIES)
     await alter(cluster, "default/q0", placement=PLACEMENT_DEDICATED)
-    await cluster.until(lambda: not copies.leader.store.exists(copies.numbers[0]), "the move")
+    await cluster.until(lambda: not copies.leader.store.cache.exists(copies.numbers[0]), "the move")
     assert await copies.queues[1].values() == BODIES
     await until_stored(cluster, BODIES)
     assert await copies.queues[0].values() == BODIES

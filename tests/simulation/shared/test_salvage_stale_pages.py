@@ -80,7 +80,7 @@ async def test_a_rebuilt_group_completes_a_deletion_in_its_log(cluster, client):
     old_rows = {key: node.engine.get(key) for key in keys_in(node, host.group_id)}
     deleted_keys = instance_keys(node, "deleted")
     await client.routing.delete_queue("deleted")
-    await cluster.until(lambda: not host.store.exists(number), "the deletion")
+    await cluster.until(lambda: not host.store.cache.exists(number), "the deletion")
     await node.stop()
     for key, value in old_rows.items():
         node.engine.open_batch().put(key, value)

@@ -9,7 +9,7 @@ import pytest
 from node.log.maintenance import SKIPPED_TRIMS_MAX
 from node.protocols.amqp import methods as amqp
 from node.store.metadata.shared import apply
-from node.store.replica import shared_store
+from node.store.replica import instance_cache
 from tests.simulation.message_cost.clients import Amqp
 from tests.simulation.message_cost.shapes import with_fixed_delays
 from tests.simulation.shared.harness import shared_replicas
@@ -88,10 +88,10 @@ async def test_publishes_that_are_forwarded_together_share_a_flush(cluster):
 async def test_followers_keep_the_queues_that_are_being_consumed(cluster, *, monkeypatch):
     async def loaded_after_checkpoint():
         await follower.cluster.checkpoint(host.group, lambda: None)
-        host.store.unload_unused()
-        return host.store.loaded_count
+        host.store.cache.unload_unused()
+        return host.store.cache.loaded_count
 
-    monkeypatch.setattr(shared_store, "REUSE_MS", 1_000)
+    monkeypatch.setattr(instance_cache, "REUSE_MS", 1_000)
     queues = await open_queues(cluster, 2)
     await asyncio.gather(*map(pass_message, queues))
     await Amqp(cluster, "unused").create()

@@ -6,7 +6,7 @@ import pytest
 
 from node.store.metadata import instances
 from node.store.metadata.shared import apply
-from node.store.replica import instance, shared_store
+from node.store.replica import instance, instance_cache
 from tests.simulation.redis.harness import with_redis
 from tests.simulation.shared.harness import restart_all, shared_replicas, until_parked
 
@@ -31,8 +31,8 @@ def test_instances_with_large_segments_are_unloaded(monkeypatch, command):
         for key in KEYS:
             assert await client.call(command[0], key, *command[1:])
             await until_parked(cluster)
-        loaded_max = 2 * shared_store.SPARE_INSTANCES + shared_store.LOADS_PER_CHECKPOINT
-        assert shared_replicas(cluster)[0].store.loaded_count <= loaded_max
+        loaded_max = 2 * instance_cache.SPARE_INSTANCES + instance_cache.LOADS_PER_CHECKPOINT
+        assert shared_replicas(cluster)[0].store.cache.loaded_count <= loaded_max
 
     with_redis.run(scenario, nodes=1)
 
@@ -61,19 +61,19 @@ async def test_a_stream_in_regular_use_stays_loaded_through_a_flood(cluster, *, 
 async def test_a_replica_keeps_what_it_has_read_again_within_the_budget(cluster, *, monkeypatch):
     async def read_all():
         for number in broker.catalog.shared.numbers(0):
-            host.store.partial_instance(number)
+            host.store.cache.load(number)
         await broker.cluster.checkpoint(host.group, lambda: None)
-        host.store.unload_unused()
-        return host.store.loaded_count
+        host.store.cache.unload_unused()
+        return host.store.cache.loaded_count
 
     monkeypatch.setattr(apply, "SHARED_GROUPS", 1)
-    monkeypatch.setattr(shared_store, "REUSE_MS", 60_000)
-    monkeypatch.setattr(shared_store, "SPARE_INSTANCES", 0)
-    monkeypatch.setattr(shared_store, "LOADS_PER_CHECKPOINT", 1_000)
+    monkeypatch.setattr(instance_cache, "REUSE_MS", 60_000)
+    monkeypatch.setattr(instance_cache, "SPARE_INSTANCES", 0)
+    monkeypatch.setattr(instance_cache, "LOADS_PER_CHECKPOINT", 1_000)
     for key in KEYS:
         await cluster.connect().call("XADD", key, "*", "f", "v")
     (broker,) = cluster.brokers()
     (host,) = shared_replicas(cluster)
     assert [await read_all(), await read_all()] == [0, len(KEYS)]
-    broker.instance_budget.bytes_max = host.store.memory_bytes() // 2
+    broker.instance_budget.bytes_max = host.store.cache.memory_bytes() // 2
     assert await read_all() == len(KEYS) // 2

@@ -11,7 +11,13 @@ from node.store.metadata import instances
 from node.store.metadata.shared import apply, rows
 from node.store.metadata.shared.model import slot_of_instance
 from node.store.metadata.topics.model import namespace_of
-from node.store.replica import instance, instance_index, retained_entries, shared_store
+from node.store.replica import (
+    instance,
+    instance_cache,
+    instance_index,
+    retained_entries,
+    shared_store,
+)
 from node.store.replica.instance import segment_name
 from node.store.replica.retained_entries import RETAINED, Reference, RetainedEntry
 from node.store.shared import reconciler
@@ -28,8 +34,8 @@ _LIMITS = (
     (apply, "CONSECUTIVE_TOPICS", (1, 2)),
     (rows, "CACHED_TOPICS_MAX", (1, 3, 100)),
     (pages, "CHANGED_PAGES_MAX", (5, 50, 4_096)),
-    (shared_store, "LOADS_PER_CHECKPOINT", (1, 4, 128)),
-    (shared_store, "SPARE_INSTANCES", (0, 1, 64)),
+    (instance_cache, "LOADS_PER_CHECKPOINT", (1, 4, 128)),
+    (instance_cache, "SPARE_INSTANCES", (0, 1, 64)),
     (instances, "IDLE_S", (0.05, 0.3, 1.0)),
     (instances, "BRIEF_IDLE_S", (0.05, 0.5)),
     (instance, "_COMPLETE_BYTES", (12 << 10, 40 << 20)),  # Only one then fits the budget.
@@ -39,7 +45,7 @@ _LIMITS = (
     (shared_store, "COMMANDS_PER_TURN", (1, 128)),
     (shared_store, "COMMANDS_PER_CHECKPOINT", (3, 4_096)),
     (parked, "UNATTENDED_COMMANDS_MAX", (5, 1_000)),
-    (shared_store, "REUSE_MS", (0, 0, 60_000)),
+    (instance_cache, "REUSE_MS", (0, 0, 60_000)),
     (send_queue, "_BUSY_S", (0.001, 0.1)),
     (retained_entries, "REFERENCED_BYTES_MIN", (1, 1, 100, 4 << 10)),
     (retained_entries, "_STEP_ENTRIES", (2, 64)),
@@ -198,4 +204,6 @@ def _unattended(leader):
     """An instance that is neither loaded nor parked would never do its next work."""
     if leader is None:
         return ["no leader"]
-    return [(number, "awake") for number in leader.store.awake if number not in leader.store.held]
+    return [
+        (number, "awake") for number in leader.store.awake if number not in leader.store.cache.held
+    ]

@@ -115,7 +115,7 @@ class LogFeed:
             machine_version=max(machine.machine_version, self._catalog.counters.machine_version),
         )
         if isinstance(local.store, SharedStore):
-            result.probed_indexes.extend(map(local.store.command_count, pull.probed))
+            result.probed_indexes.extend(map(local.store.cache.command_count, pull.probed))
         return result
 
     async def _prepare_promotion(

@@ -185,9 +185,9 @@ class SharedFollower(Follower):
 
     def _source_index(self, topic: Topic) -> int:
         """Returns how many of the source's commands an instance has, or -1 during a copy."""
-        if not self._store.command_count(topic.number):
+        if not self._store.cache.command_count(topic.number):
             return 0
-        table = self._store.partial_instance(topic.number).machine.mirror
+        table = self._store.cache.load(topic.number).machine.mirror
         if table.lineage:  # Only a salvage gives an instance one.
             raise Diverged
         return -1 if table.copy_index else table.source_index

@@ -143,9 +143,12 @@ class SessionCalls:
         command = ChangeMqttSession(stamp, change.SerializeToString())
         addressed = InstanceCommand(topic.number, command, codec.encode(command), True, due_at_ms)
         reply = await propose_parked(host.raft, shared, addressed)
-        if isinstance(reply, CommandRefused) or topic.number in shared.proposed:
+        if isinstance(reply, CommandRefused) or topic.number in shared.leadership.proposed:
             return False
-        return shared.is_parked(topic.number) and not _instance(host, topic).machine.next_offset
+        return (
+            shared.leadership.is_parked(topic.number)
+            and not _instance(host, topic).machine.next_offset
+        )
 
     def _open_queue(self, local: LocalReplica, subscription_id: str) -> None:
         """Proposes the opening of a new queue, which then shares a round with the session's."""
@@ -202,7 +205,7 @@ class SessionCalls:
 
 
 def _instance(host: LocalReplica, topic: Topic) -> InstanceStore:
-    return cast(SharedStore, host.store).partial_instance(topic.number)
+    return cast(SharedStore, host.store).cache.load(topic.number)
 
 
 def _ignore(done: asyncio.Future[object]) -> None:
