@@ -4,6 +4,7 @@
                                       ├─► exchange_router.py ┤
     memory.py, for all other records ─┘                      └─► exclusive queues
 
-The mover reads letters (reading.py) and adds their history (conversion.py). For each attempt, the
-router resolves their destinations (routes.py) and notes what each of these did (transit.py).
+The mover runs passes (letter_pass.py), which read letters (reading.py) and send them (sending.py)
+with their history (conversion.py). For each attempt, the router resolves their destinations
+(routes.py) and notes what each of these did (transit.py).
 """

@@ -1,7 +1,7 @@
 """Sends a batch of dead letters through an exchange, and decides what becomes of each.
 
 A letter waits until every queue on its current route has stored it or refused it for good. It is
-then kept if any has stored it, and dropped otherwise. If the plan's letters `must_arrive`, no
+then stored if any has it, and dropped otherwise. If the plan's letters `must_arrive`, no
 refusal is final, and a letter without a route waits too.
 
 Sets of letters are bitmaps of their indexes (transit.py). A RoutePlan has the destinations of one
@@ -210,8 +210,8 @@ def _queues_to_publish_to(plan: RoutePlan, transit: Transit) -> dict[int, list[R
 
 
 def _outcome(plan: RoutePlan, transit: Transit) -> Outcome:
-    """Divides the letters into kept, dropped and waiting ones, and notes in `transit` where the
-    waiting ones go."""
+    """Divides the letters into stored, dropped and waiting ones, and notes in `transit` where
+    the waiting ones go."""
     waiting = 0
     obstacle = None
     transit.forget_routes(plan.bits)
@@ -227,9 +227,9 @@ def _outcome(plan: RoutePlan, transit: Transit) -> Outcome:
         transit.no_route = _no_route(plan)
         obstacle = obstacle or transit.no_route
     ended = plan.bits & ~waiting
-    kept = ended & transit.kept
-    dropped = ended & ~transit.kept
-    return Outcome(kept, dropped, waiting, obstacle)
+    stored = ended & transit.stored
+    dropped = ended & ~transit.stored
+    return Outcome(stored, dropped, waiting, obstacle)
 
 
 def _no_route(plan: RoutePlan) -> RequestRefused:

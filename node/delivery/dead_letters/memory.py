@@ -181,11 +181,11 @@ class MemoryLetters:
         while True:
             outcome = await self._attempt(namespace, route, batch, origin, transit)
             # In an outcome, bit n stands for `batch[n]`.
-            for letter_index in offsets_of(0, outcome.kept | outcome.dropped):
+            for letter_index in offsets_of(0, outcome.stored | outcome.dropped):
                 ended = batch.pop(letter_index)
                 self._pending_bytes -= ended.size
                 if ended.on_end is not None:
-                    was_kept = bool(outcome.kept & (1 << letter_index))
+                    was_kept = bool(outcome.stored & (1 << letter_index))
                     ended.on_end(was_kept)
             if outcome.obstacle is None:
                 self.wait_reasons.pop(key, None)

@@ -21,10 +21,10 @@ class DestinationKey(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """Holds the bits of the letters that a destination has `kept`, of those that are `dropped`, and
-    of those that are `waiting` for another attempt because of the `obstacle`."""
+    """Holds the bits of the letters that a destination has `stored`, of those that are `dropped`,
+    and of those that are `waiting` for another attempt because of the `obstacle`."""
 
-    kept: int = 0
+    stored: int = 0
     dropped: int = 0
     waiting: int = 0
     obstacle: RequestRefused | None = None
@@ -36,7 +36,7 @@ class Transit:
     asked twice. It is not replicated, since a partition also recognizes a repeat by its number."""
 
     first_number: int = 0  # of the letter at index 0
-    kept: int = 0  # the letters that some destination has stored
+    stored: int = 0  # the letters that some destination has stored
     gone: int = 0  # letters that are known to have left their queue
     # The letters that each destination has stored, or refused for good.
     answered: dict[DestinationKey, int] = field(default_factory=dict)
@@ -52,7 +52,7 @@ class Transit:
     def forget_below(self, number: int) -> None:
         gone = number - self.first_number
         self.first_number = number
-        self.kept >>= gone
+        self.stored >>= gone
         self.gone >>= gone
         self.unroutable >>= gone
         self.answered = _shifted(self.answered, gone)
@@ -76,7 +76,7 @@ class Transit:
 
     def maybe_stored(self) -> int:
         """Returns the letters that a destination has stored, or that went to one which failed."""
-        letters = self.kept
+        letters = self.stored
         for key, refused in self.obstacles.items():
             if refused.reason != "QUOTA":
                 letters |= self.routes.get(key, 0)
@@ -86,12 +86,12 @@ class Transit:
         return bits & ~self.answered.get(key, 0)
 
     def note_stored(self, key: DestinationKey, bits: int) -> None:
-        self.kept |= bits
+        self.stored |= bits
         self.note_answered(key, bits)
 
     def note_attempt(self, key: DestinationKey, attempt: Transit) -> None:
         """Counts the results of a separate plan as those of one destination."""
-        self.note_stored(key, attempt.kept)
+        self.note_stored(key, attempt.stored)
         for obstacle in attempt.obstacles.values():
             self.obstacles[key] = obstacle
 

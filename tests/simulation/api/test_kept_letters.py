@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from node.delivery.dead_letters import mover
+from node.delivery.dead_letters import letter_pass
 from node.partition.queues import kept_letters
 from node.partition.queues import queue as queue_module
 from quorumq.v1 import admin_pb2 as admin
@@ -131,8 +131,8 @@ async def test_a_subscription_passes_its_letters_to_a_new_dead_letter_topic(clus
 
 @pytest.fixture
 def few_rows(monkeypatch):
-    monkeypatch.setattr(mover, "WAITING_ROWS_MAX", 2)
-    monkeypatch.setattr(mover, "SENT_ROWS_MAX", 6)
+    monkeypatch.setattr(letter_pass, "WAITING_ROWS_MAX", 2)
+    monkeypatch.setattr(letter_pass, "SENT_ROWS_MAX", 6)
     monkeypatch.setattr(queue_module, "LETTER_ROWS_MAX", 14)
     monkeypatch.setattr(kept_letters, "DETAILED_ROWS_MAX", 1)
 

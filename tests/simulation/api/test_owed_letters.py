@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from node.delivery.dead_letters import mover
+from node.delivery.dead_letters import series_transits
 from node.delivery.queue.scheduling import room
 from node.partition.queues import queue as queue_module
 from node.partition.queues import requeuer
@@ -181,7 +181,7 @@ async def test_many_waiting_letters_share_rows_and_stop_nothing(cluster, *, monk
 
 @with_api(nodes=1)
 async def test_any_number_of_letters_pass_one_that_waits(cluster, *, monkeypatch):
-    monkeypatch.setattr(mover, "SERIES_LETTERS_MAX", 3)
+    monkeypatch.setattr(series_transits, "SERIES_LETTERS_MAX", 3)
     failed = await declared(cluster, "failed")
     await bind(cluster, "amq.direct", "failed", key="b")
     source = await declared(cluster, dead_letter_exchange="amq.direct", **AT_LEAST_ONCE)

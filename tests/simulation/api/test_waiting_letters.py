@@ -7,7 +7,7 @@ import pytest
 
 from node.base.records.deaths import deaths_of
 from node.base.rpc.errors import RequestRefused
-from node.delivery.dead_letters import mover, reading
+from node.delivery.dead_letters import letter_pass, reading, series_transits
 from node.partition.queues import requeuer
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import queues_pb2 as pb
@@ -104,7 +104,7 @@ async def test_a_retry_reads_only_one_letter_for_a_full_queue(cluster, *, monkey
         read.update(one.offset for one in batch)
         return batch
 
-    monkeypatch.setattr(mover, "next_batch", next_batch)
+    monkeypatch.setattr(letter_pass, "next_batch", next_batch)
     assert await outcomes(source) == dict(kept=1, waiting=19)
     assert read == {2}
     assert await small.values() == [b"0"]
@@ -115,8 +115,8 @@ async def test_a_retry_reads_only_one_letter_for_a_full_queue(cluster, *, monkey
 @pytest.mark.parametrize(("series", "kept"), [(1, 2), (2, 4), (3, 6)])
 @with_api(nodes=1)
 async def test_letters_pass_waiting_ones_within_limits(cluster, *, monkeypatch, series, kept):
-    monkeypatch.setattr(mover, "SERIES_LETTERS_MAX", 4)
-    monkeypatch.setattr(mover, "SERIES_MAX", series)
+    monkeypatch.setattr(series_transits, "SERIES_LETTERS_MAX", 4)
+    monkeypatch.setattr(letter_pass, "SERIES_MAX", series)
     monkeypatch.setattr(reading, "BATCH_RECORDS", 1)
     failed = await declared(cluster, "failed")
     await bind(cluster, "amq.direct", "failed", key="b")
@@ -236,7 +236,7 @@ async def test_letters_that_pass_each_other_arrive_once_despite_restarts(
     cluster, *, monkeypatch, seed
 ):
     if seed >= 2:
-        monkeypatch.setattr(mover, "SERIES_LETTERS_MAX", 4)
+        monkeypatch.setattr(series_transits, "SERIES_LETTERS_MAX", 4)
         monkeypatch.setattr(requeuer, "SEPARATE_LETTER_ROWS_MAX", 1)
     random = Random(seed)
     if seed % 2:

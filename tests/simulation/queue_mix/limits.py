@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from node.base.work import budget
-from node.delivery.dead_letters import mover
+from node.delivery.dead_letters import letter_pass
 from node.delivery.queue.leader import leader_link
 from node.delivery.queue.scheduling import (
     attached,
@@ -60,7 +60,7 @@ LIMITS = {
     "dead_letters": Limit(
         [
             (queue, "LETTER_ROWS_MAX", 1),
-            *((one, "DEAD_LETTERS_MAX", 1) for one in (room, mover)),
+            *((one, "DEAD_LETTERS_MAX", 1) for one in (room, letter_pass)),
         ],
         lambda planner: planner._queue.is_backpressured,
         needs=("dead_letters",),

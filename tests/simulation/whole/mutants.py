@@ -40,7 +40,7 @@ MUTANTS = {
     ),
     "queue_drops_what_it_gives_up": Mutant(
         "removal that nobody chose",
-        {"node.delivery.dead_letters.mover:_is_meant_to_go": "return True"},
+        {"node.delivery.dead_letters.letter_pass:_is_meant_to_go": "return True"},
     ),
     "copy_owns_the_remote_store": Mutant(
         "bystander unreadable",
