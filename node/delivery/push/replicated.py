@@ -65,6 +65,7 @@ class BufferCount(NamedTuple):
     last_lease_id: int = 0  # that the node has received
     records: int = 0  # in the buffer, less those that consumers have room for
     given_back: int = 0  # by the session so far
+    ahead_starts: int = 0  # of the window so far, if nothing is leased ahead
 
 
 @dataclass(eq=False)
@@ -284,13 +285,18 @@ class ReplicatedSource:
 
     # --- counting while records are leased ahead -------------------------------------------------
 
-    async def count_buffer(self) -> BufferCount:
+    async def count_buffer(self) -> BufferCount | None:
         """Prepares an exact count of the queue that, unlike `quiesce`, lets leasing ahead go on.
-        The result applies to the leader's count only if it `is_valid` afterwards."""
+        The result applies to the leader's count only if it `is_valid` afterwards.
+
+        Returns None if records are leased ahead that the leader's count cannot include.
+        """
+        was_leasing_ahead = self.window.ahead.records > 0
+        ahead_starts = self.window.ahead_starts
         if self.shared is None or not self._can_count(self.shared):
             await self.settle_all()
         if (shared := self.shared) is None or not self._can_count(shared):
-            return BufferCount()
+            return None if was_leasing_ahead else BufferCount(ahead_starts=ahead_starts)
         room = self.window.consumer_room()
         last_lease_id = shared.session.last_lease_id(0)
         records = len(shared.buffer) - room
@@ -306,7 +312,7 @@ class ReplicatedSource:
     def is_valid(self, count: BufferCount) -> bool:
         """Returns False if leasing ahead has begun since, or records have been given back."""
         if not count.session_id:
-            return not self.window.ahead.records
+            return self.window.ahead_starts == count.ahead_starts
         shared = self.shared
         if shared is None or shared.consumer.session_id != count.session_id:
             return False

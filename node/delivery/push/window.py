@@ -65,6 +65,7 @@ class Window:
 
     def __post_init__(self) -> None:
         self.ahead = LeaseAhead()
+        self.ahead_starts = 0  # how often leasing ahead has begun
         self.is_transacted = False  # A transaction made the latest settlement.
         self.is_ahead_for_polls = False  # Records are leased ahead even without a consumer.
         self._prompt_polls = 0  # in a row that came within PROMPT_S of the last one's message
@@ -117,7 +118,10 @@ class Window:
 
     def tick(self, shared: SharedSession) -> None:
         """Adapts leasing ahead to the measured rate, and gives back records that nobody takes."""
+        was_leasing_ahead = self.ahead.records > 0
         self.ahead.tick(self._ahead_records_max(shared))
+        if self.ahead.records and not was_leasing_ahead:
+            self.ahead_starts += 1
         self.is_ahead_for_polls &= self.ahead.records > 0
         if shared.tick():
             self.give_back(shared)
@@ -134,6 +138,8 @@ class Window:
         is_prompt = self._prompt_polls >= PROMPT_STREAK
         if is_prompt and not self.ahead.records and shared is not None:
             self.ahead.start(self._ahead_records_max(shared))
+            if self.ahead.records:
+                self.ahead_starts += 1
 
     def lease_ahead_for_polls(self) -> None:
         """Lets records wait in the buffer for later polls, until leasing ahead stops."""

@@ -193,10 +193,8 @@ class ReplicatedQueue:
         for _ in range(_BUFFER_COUNTS_MAX):
             if (source := self._services.sources.only_source(self.subscription_id)) is None:
                 break
-            was_leasing_ahead = not source.is_valid(BufferCount())
-            buffer = await source.count_buffer()
-            if was_leasing_ahead and not buffer.session_id:
-                break  # The count would miss new leases if leasing ahead ended before the answer.
+            if (buffer := await source.count_buffer()) is None:
+                break
             info = await self._count_with(buffer, call)
             if info is None or source.is_valid(buffer):
                 return info
