@@ -197,7 +197,8 @@ class Replay:
     def _append_without_row(self, entry: Entry, append: c.Append, end_offset: int | None) -> None:
         """Stores a batch at the next offset, unless it is a duplicate or passes `end_offset`."""
         machine = self.machine
-        if append.dedup_id and machine.dedup.find(append.dedup_id, machine.settings, 0):
+        now_ms = max(machine.log_time_ms, append.stamp.log_time_ms)
+        if append.dedup_id and machine.dedup.find(append.dedup_id, machine.settings, now_ms):
             machine.skip(entry.index)
             return
         if end_offset is not None:

@@ -111,6 +111,19 @@ async def test_a_repeat_after_a_gap_is_not_stored(replica):
     assert await replica.bodies() == {2: append.batch}
 
 
+async def test_an_id_that_was_reused_after_its_window_is_no_repeat(replica):
+    replica.append()
+    replica.write(c.Configure(replica.store.stamp(), c.Settings(9, dedup_window_ms=1_000)))
+    for _ in range(2):
+        replica.pass_time(2_000)
+        append = replica.batch(count=1)
+        append.dedup_id = b"reused"
+        assert not replica.write(append).duplicate
+    before = await replica.bodies(2)
+    salvage(replica, replica.stored(keys.ENTRY)[0], replica.stored(keys.RECORD)[-1])
+    assert await replica.bodies() == before
+
+
 async def test_a_refused_batch_does_not_displace_a_stored_one(replica):
     replica.append(2)
     refused = replica.batch(size=7)
