@@ -64,9 +64,12 @@ async def test_queue_state_is_intact_after_the_upgrade(release: Releases) -> Non
 
         await extend(client, shortened, 1_000)  # an old lease now has a deadline per record
         await until_state(client, 1, 1, 4, 1)
-        again = await client.pull(TOPIC, QUEUE, 6, wait_ms=10_000)
-        assert {one.record.offset: one.failed_attempts for one in again} == {3: 0, 4: 1}
-        await client.settle([kept, *(one.receipt for one in again)])
+        # The expired pull had several records, so this one is isolated and has used no attempt.
+        for offset in (4, 3):
+            (again,) = await client.pull(TOPIC, QUEUE, 6, wait_ms=10_000)
+            assert (again.record.offset, again.failed_attempts) == (offset, 0)
+            await client.settle([again.receipt])
+        await client.settle([kept])
         await client.admin.create_topic("dead")
         await until_state(client, 2, 0, 2, 0)
         assert (await client.admin.list_offsets("dead", {0: "latest"}))[0].offset == 1
