@@ -159,7 +159,7 @@ class NodeCounters:
     read_bytes: int = _counter("Bytes that this node sent to readers.")
     # See node.partition.queues.rows.QueueCounts.
     delivered_records: int = _counter(
-        "Records that partition leaders on this node leased to consumers, repeated ones included."
+        "Records that partition leaders on this node delivered, repeated ones included."
     )
     redelivered_records: int = _counter(
         "Records that partition leaders on this node leased again after an earlier lease."

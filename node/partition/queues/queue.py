@@ -98,7 +98,9 @@ class Queue:
         # Counts the changes of rows outside the leader's updates, after which the leader has to
         # rebuild its indexes. It is not checkpointed.
         self.withdrawals = 0
-        self.delivered_records = self.acknowledged_records = 0  # for rates; not checkpointed
+        # These serve rates, and are not checkpointed. The first counts leases, and the second those
+        # of them that returned before a consumer had seen them.
+        self.delivered_records = self.undelivered_records = self.acknowledged_records = 0
         self.has_changed = True  # since the last checkpoint
         # The leader reads the indexes of the session table under these names.
         self.session_numbers = self.sessions.numbers
@@ -255,6 +257,13 @@ class Queue:
     def count_delivered(self, records: int) -> None:
         self.delivered_records += records
         self.context.counts.delivered_records += records
+
+    def count_undelivered(self, lease: Lease, records: int) -> None:
+        """Takes back the count of leased records that no consumer has seen."""
+        self.undelivered_records += records
+        self.context.counts.delivered_records -= records
+        if lease.history.delivery_count > 1:
+            self.context.counts.redelivered_records -= records
 
     def count_acknowledged(self, records: int, unsettled: int | None = None) -> None:
         """`unsettled` leaves out those of the records that had been removed already."""

@@ -126,11 +126,12 @@ class Queues:
             resetting.skip_ids(queue, count)
 
     def take_counts(self) -> dict[str, int]:
-        """Returns the counts that are not 0, and resets them."""
+        """Returns the positive counts, and resets them. A metric must never fall, so a negative
+        count stays until later ones outweigh it."""
         counts = self.context.counts
         taken = dict[str, int]()
         for name in QueueCounts.__slots__:
-            if count := getattr(counts, name):
+            if (count := getattr(counts, name)) > 0:
                 taken[name] = count
                 setattr(counts, name, 0)
         return taken

@@ -175,6 +175,8 @@ class UpdateApplier:
             outcomes.append(outcome)
             if lease is None:
                 continue
+            if entry in undelivered:
+                self._queue.count_undelivered(lease, bits.bit_count())
             is_interrupted_redelivery = entry in interrupted and lease.history.delivery_count > 1
             if entry in undelivered and lease_id < update.purged_below:
                 self._queue.settled.add(lease.base_offset, bits)

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from node.delivery.push.source import Disposition
+from node.delivery.queue.leader.activity import parked_activity
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import declared
@@ -153,3 +154,17 @@ async def test_messages_of_several_leases_return_in_order(queue, *, disposition)
     await settle(receiver, disposition)
     assert numbers(receiver) == [0, 1, 2, 3, 4] * 2
     assert last_index(queue) == before + 1
+
+
+@with_queue()
+async def test_messages_that_return_undelivered_count_as_delivered_once(queue):
+    receiver = await consumer(queue, prefetch=10)
+    for number in range(5):
+        await queue.publish(b"%d" % number)
+    await asyncio.sleep(0.3)
+    await settle(receiver, Disposition.RETURN)
+    assert len(receiver.messages) == 10
+    store = queue.cluster.leader(queue.group_id).store
+    store.count_deliveries()
+    assert queue.cluster.brokers()[0].counters.delivered_records == 5
+    assert parked_activity(store, state_of(queue), 0).delivered.total == 5

@@ -52,14 +52,15 @@ class ActivityMeter:
         before = next((totals for at, totals in self._steps or () if at > since), latest)
         span_s = min(WINDOW_S, max(_STEP_S, now - self._started_at))
         published, delivered, acknowledged = (
-            pb.MessageMeter(total=total, per_second=max(0, total - earlier) / span_s)
+            pb.MessageMeter(total=max(0, total), per_second=max(0, total - earlier) / span_s)
             for total, earlier in zip(latest, before, strict=True)
         )
         return pb.QueueActivity(published=published, delivered=delivered, acknowledged=acknowledged)
 
     def _totals(self) -> _Totals:
         queue = self._queue
-        return self._store.machine.next_offset, queue.delivered_records, queue.acknowledged_records
+        delivered = queue.delivered_records - queue.undelivered_records
+        return self._store.machine.next_offset, delivered, queue.acknowledged_records
 
 
 def parked_activity(store: PartitionStore, queue: Queue, now_ms: int) -> pb.QueueActivity:
@@ -68,7 +69,7 @@ def parked_activity(store: PartitionStore, queue: Queue, now_ms: int) -> pb.Queu
     machine = store.machine
     activity = pb.QueueActivity()
     activity.published.total = machine.next_offset
-    activity.delivered.total = queue.delivered_records
+    activity.delivered.total = max(0, queue.delivered_records - queue.undelivered_records)
     activity.acknowledged.total = queue.acknowledged_records
     since_ms = now_ms - int(WINDOW_S * 1000)
     if machine.next_offset and machine.wall_time_ms >= since_ms:
