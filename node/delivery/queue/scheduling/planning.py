@@ -4,6 +4,10 @@
 2. If there was none, the steps of update_steps.py lease and classify records. A batch that is in
    remote storage or damaged interrupts them, and the plan keeps what they have done so far.
 3. The leases are copied into the plan, and the policies learn what they have leased.
+
+Within the phases, only these orders matter. The records of late acknowledgements are withheld
+before selectors search or anything is leased. `targeting.end_update` needs the plan's capacity,
+which `_end_leasing` sets. Once leasing has begun, `_end_leasing` runs on every path.
 """
 
 from __future__ import annotations

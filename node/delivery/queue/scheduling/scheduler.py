@@ -101,35 +101,7 @@ class LeaseScheduler:
         self._epoch = self._current_epoch()
         self.backlog = BacklogIndex(queue, reader, self.groups, isolation.waived_below)
         self.targeting = Targeting(queue, reader, self.backlog, self.groups, is_owner=is_owner)
-
-        pending = PendingAppends()
-        priorities = PrioritySearch(self.recalls, self.fetch)
-        steps = UpdateSteps(
-            isolation,
-            self.capacity,
-            priorities,
-            self._length,
-            self._promised,
-            self.recalls,
-            pending,
-        )
-        self._parts = SchedulerParts(
-            queue=queue,
-            reader=reader,
-            sizes=self.sizes,
-            fetch=self.fetch,
-            backlog=self.backlog,
-            room=QueueRoom(queue, self.backlog, self.targeting),
-            pending=pending,
-            groups=self.groups,
-            targeting=self.targeting,
-            isolation=isolation,
-            capacity=self.capacity,
-            promised=self._promised,
-            length=self._length,
-            recalls=self.recalls,
-            steps=steps,
-        )
+        self._parts = self._new_parts()
         self._append_grants = AppendGrants(
             queue,
             reader,
@@ -138,7 +110,37 @@ class LeaseScheduler:
             isolation,
             self.capacity,
             self.recalls,
+            self._parts.pending,
+        )
+
+    def _new_parts(self) -> SchedulerParts:
+        pending = PendingAppends()
+        priorities = PrioritySearch(self.recalls, self.fetch)
+        steps = UpdateSteps(
+            self._isolation,
+            self.capacity,
+            priorities,
+            self._length,
+            self._promised,
+            self.recalls,
             pending,
+        )
+        return SchedulerParts(
+            queue=self._queue,
+            reader=self._reader,
+            sizes=self.sizes,
+            fetch=self.fetch,
+            backlog=self.backlog,
+            room=QueueRoom(self._queue, self.backlog, self.targeting),
+            pending=pending,
+            groups=self.groups,
+            targeting=self.targeting,
+            isolation=self._isolation,
+            capacity=self.capacity,
+            promised=self._promised,
+            length=self._length,
+            recalls=self.recalls,
+            steps=steps,
         )
 
     @property
