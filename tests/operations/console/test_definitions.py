@@ -101,3 +101,19 @@ async def test_an_import_has_only_the_rights_and_the_secrets_of_its_user(console
     await console.submit("Apply")
     await console.shows("1 created")
     assert (await client.routing.get_queue("imported", namespace="lab")).config.durable
+
+
+async def test_a_file_is_read_as_utf_8_or_refused(console, cluster):
+    async def choose(name, encoding):
+        data = "queues: [{name: café}]".encode(encoding)
+        file = {"name": name, "mimeType": "text/plain", "buffer": data}
+        await console.main.get_by_label("File").set_input_files(file)
+
+    await sign_in(console, {"token": cluster.tls.root_token_file.read_text()})
+    text = console.main.get_by_label("Definitions", exact=True)
+    for encoding in ("latin-1", "utf-16", "utf-16-le"):
+        await choose("good.yaml", "utf-8-sig")
+        await expect(text).to_have_value("queues: [{name: café}]")
+        await choose(f"{encoding}.yaml", encoding)
+        await console.shows(f"{encoding}.yaml is not UTF-8 text. Save it as UTF-8.")
+        await expect(console.main.get_by_role("button", name="Preview")).to_be_disabled()

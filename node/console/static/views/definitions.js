@@ -6,6 +6,7 @@ import { badge, card, Page } from "../components/page.js";
 import { empty, notice } from "../components/states.js";
 import { table } from "../components/table.js";
 import { request } from "../lib/api.js";
+import { asText } from "../lib/bytes.js";
 import { count, NONE } from "../lib/format.js";
 import { html, useId, useState } from "../lib/ui.js";
 
@@ -26,6 +27,7 @@ import { html, useId, useState } from "../lib/ui.js";
 // The node ends a job after five minutes.
 const TIMEOUT_MS = 310_000;
 const PASTED = "the text";
+const BYTE_ORDER_MARK = /^\uFEFF/;
 const OUTCOMES = /** @type {const} */ ({
   created: ["good", "Create"],
   updated: ["info", "Update"],
@@ -109,10 +111,15 @@ function Import() {
   async function choose({ currentTarget }) {
     const file = currentTarget.files?.[0];
     if (!file) return;
-    const text = await file.text();
+    const bytes = new Uint8Array(await file.arrayBuffer());
     currentTarget.value = ""; // Otherwise choosing the file again after editing it does nothing.
-    setUpload((old) => ({ ...old, text, name: file.name }));
+    const text = asText(bytes)?.replace(BYTE_ORDER_MARK, "");
+    // A refused file empties the field, so that the previous one is not applied in its place.
+    setUpload((old) => ({ ...old, text: text ?? "", name: file.name }));
+    if (text === undefined) throw new Error(`${file.name} is not UTF-8 text. Save it as UTF-8.`);
   }
+  /** @param {{currentTarget: HTMLInputElement}} event */
+  const onChoice = (event) => start(() => choose(event));
   /** @param {Report} report */
   const show = (report) => setShown({ upload, report });
   const preview = () => start(async () => show(await runJob(upload)));
@@ -120,7 +127,7 @@ function Import() {
   return [
     card("Import", [
       html`<div class="dialog-body"><div class="fields">
-        <div class="field lines"><label for=${fileId}>File</label><input id=${fileId} type="file" onChange=${choose} /></div>
+        <div class="field lines"><label for=${fileId}>File</label><input id=${fileId} type="file" disabled=${busy} onChange=${onChoice} /></div>
         <${Control} field=${TEXT} input=${upload.text} set=${(/** @type {string} */ text) => setUpload({ ...upload, text, name: PASTED })} />
         <${Control} field=${PRUNE} input=${upload.prune} set=${(/** @type {boolean} */ prune) => setUpload({ ...upload, prune })} />
       </div></div>`,
