@@ -316,12 +316,22 @@ def declared_queue(
 
 
 def redeclared(current: Resource, declared: DeclareQueueRequest) -> Resource | None:
-    """Returns an AMQP queue with other arguments. It keeps the settings that these do not imply."""
+    """Returns an AMQP queue with other arguments. It keeps the settings that these do not imply.
+
+    A declaration does not distinguish classic from quorum queues, so these also keep their type.
+    """
     kind = rules.type_of(current)
-    if kind != amqp.queue_type(declared.config):
+    config = declared.config
+    if {kind, amqp.queue_type(config)} == {"classic", "quorum"}:
+        arguments = amqp.declared_arguments(config) | {"x-queue-type": kind}
+        config = amqp.queue_config(
+            arguments, durable=config.durable, auto_delete=config.auto_delete
+        )
+        config.selector = declared.config.selector
+    if kind != amqp.queue_type(config):
         return None
     old = _usual_queue(kind, declared.namespace, declared.name, current.delivery.declared, b"")
-    new = _usual_queue(kind, declared.namespace, declared.name, declared.config, b"")
+    new = _usual_queue(kind, declared.namespace, declared.name, config, b"")
     wanted = deepcopy(current)
     for part in filter(current.HasField, ("storage", "delivery")):
         _apply_difference(getattr(wanted, part), getattr(old, part), getattr(new, part))

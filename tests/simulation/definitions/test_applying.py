@@ -205,6 +205,20 @@ async def test_a_file_of_rabbitmq_changes_arguments_in_place(root):
     assert await root.drift(f"queues: [{jobs}, {history}]") == set()
 
 
+@as_root
+async def test_a_file_of_rabbitmq_changes_the_arguments_of_a_queue_of_the_other_type(root):
+    def file(name, arguments):
+        return rabbitmq_export({"queues": [{"name": name, "vhost": "/", "arguments": arguments}]})
+
+    for kind, other in ("quorum", "classic"), ("classic", "quorum"):
+        await root.apply(file(kind, {"x-queue-type": kind}))
+        assert await root.drift(file(kind, {"x-queue-type": other})) == set()
+        assert len(await root.apply(file(kind, {"x-queue-type": other, "x-max-length": 5}))) == 1
+        assert await root.drift(f"queues: [{{name: {kind}, type: {kind}, length_max: 5}}]") == set()
+        trial = await root.compare(file(kind, {"x-queue-type": "stream", "x-max-age": "1D"}))
+        assert "a different type" in trial.problems[0]
+
+
 @pytest.mark.longer
 @as_root
 async def test_what_clients_of_all_protocols_have_made(root):
