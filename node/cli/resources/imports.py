@@ -45,7 +45,8 @@ def command() -> None:
 def rabbitmq(file: BinaryIO, dry_run: bool, vhost: str | None, with_users: bool, yes: bool) -> None:
     """Create the policies, exchanges, queues and bindings of a RabbitMQ definitions file.
 
-    FILE comes from `rabbitmqctl export_definitions` or the management UI; - is standard input.
+    FILE is an export of RabbitMQ; - is standard input. Make it in the management UI, because
+    `rabbitmqctl export_definitions` leaves out internal exchanges.
     Messages are not copied, and the command can be repeated. It asks before a change deletes
     existing data; without a terminal or --yes, it leaves that change out. It lists what it cannot
     carry over, and then exits with code 4.
@@ -54,9 +55,10 @@ def rabbitmq(file: BinaryIO, dry_run: bool, vhost: str | None, with_users: bool,
         raise click.BadParameter("the name is empty", param_hint="--vhost")
     try:
         definitions = DefinitionsFile(file.read(FILE_BYTES_MAX + 1), vhost)
+        definitions.refuse_native_keys()
         source = DefinitionsSource(read_export(definitions, with_users=with_users), is_import=True)
     except InvalidDefinitions as error:
-        raise failures.bad_input(str(error)) from error
+        raise failures.bad_input(f"{getattr(file, 'name', '-')}: {error}") from error
     can_confirm = yes or (sys.stdin.isatty() and not dry_run)
     outcome = run(lambda client: source.compare(client, omits_losses=not can_confirm))
     if not dry_run:

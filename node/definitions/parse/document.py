@@ -215,7 +215,8 @@ class Fields:
         """Raises InvalidDefinitions if any field has not been taken."""
         for name, value in self._untaken.items():
             similar = difflib.get_close_matches(name[:_STEP_LENGTH_MAX], self._known, n=1)
-            hint = f"did you mean {similar[0]}?" if similar else f"use {', '.join(self._known)}"
+            known = ", ".join(dict.fromkeys(self._known))  # A field can be asked for repeatedly.
+            hint = f"did you mean {similar[0]}?" if similar else f"use {known}"
             raise value.error(f"is unknown; {hint}")
 
 

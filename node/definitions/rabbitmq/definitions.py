@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from node.protocols.rabbitmq_json.items import Definition, InvalidDefinitions
+from quorumq.v1.queues_pb2 import QueueConfig
+from quorumq.v1.routing_pb2 import ExchangeConfig
 
 FILE_BYTES_MAX = 256 << 20
 DEFAULT_VHOST = "/"
@@ -18,15 +20,32 @@ SECTIONS = (
 )
 # RabbitMQ writes its version into every export, but also loads hand-written files without one.
 _KEYS_OF_RABBITMQ = {"rabbit_version", "rabbitmq_version", "vhosts", "permissions", "parameters"}
+_COMMON_KEYS = {"type", "durable", "auto_delete", "internal"}
+# For each section that both formats have, the keys that an item has only in quorumq's.
+_NATIVE_KEYS = {
+    "queues": {
+        *set(QueueConfig.DESCRIPTOR.fields_by_name) - _COMMON_KEYS,
+        *("namespace", "topic", "subscription", "start", "policy", "delivery", "storage"),
+        *("attributes", "tags", "kafka_configs"),
+    },
+    "exchanges": {"namespace", *set(ExchangeConfig.DESCRIPTOR.fields_by_name) - _COMMON_KEYS},
+    "bindings": {"namespace", "queue", "exchange"},
+    "policies": {"namespace", "target", "is_operator", "settings", "matching"},
+    "users": {"disabled"},
+}
 
 
 def is_export(data: bytes) -> bool:
-    """Tells RabbitMQ's format from quorumq's, by the top-level keys that only it has."""
+    """Tells RabbitMQ's format from quorumq's, by keys that only it has."""
     try:
         document = json.loads(data)
     except (ValueError, RecursionError):
         return False
-    return isinstance(document, dict) and not _KEYS_OF_RABBITMQ.isdisjoint(document)
+    if not isinstance(document, dict):
+        return False
+    items = (item for value in document.values() if isinstance(value, list) for item in value)
+    names_vhost = any(isinstance(item, dict) and "vhost" in item for item in items)
+    return names_vhost or not _KEYS_OF_RABBITMQ.isdisjoint(document)
 
 
 class DefinitionsFile:
@@ -56,6 +75,17 @@ class DefinitionsFile:
         if names and vhost not in names:
             listed = ", ".join(map(repr, names))
             raise InvalidDefinitions(f"the file has no virtual host {vhost!r}, only {listed}")
+
+    def refuse_native_keys(self) -> None:
+        """Raises InvalidDefinitions if an item has a key of quorumq's format, whose setting would
+        be lost. Other unknown keys are ignored, as in RabbitMQ."""
+        for section, native_keys in _NATIVE_KEYS.items():
+            for item in self._all(section):
+                if keys := native_keys.intersection(item.fields):
+                    raise InvalidDefinitions(
+                        f"{item.location} has the key {min(keys)}, which belongs to quorumq's"
+                        " format; use `quorumq definitions apply` for a file in that format"
+                    )
 
     def items(self, section: str) -> Iterator[Definition]:
         for item in self._all(section):
@@ -89,15 +119,19 @@ class DefinitionsFile:
 def _parsed(data: bytes) -> dict[str, Any]:
     if len(data) > FILE_BYTES_MAX:
         raise InvalidDefinitions(f"the file is larger than {FILE_BYTES_MAX >> 20} MiB")
-    advice = "export it with `rabbitmqctl export_definitions FILE`"
     try:
         # Given bytes, the parser detects UTF-16, UTF-32 and byte order marks.
         document = json.loads(data)
         json.dumps(document, ensure_ascii=False).encode()  # This fails on unpaired surrogates.
-    except UnicodeError as error:
-        raise InvalidDefinitions(f"the file is not valid Unicode: {error}; {advice}") from error
+    except UnicodeDecodeError as error:
+        raise InvalidDefinitions("the file is not UTF-8 text; save it as UTF-8") from error
+    except UnicodeEncodeError as error:
+        problem = "the file is not valid Unicode, because it has half of a surrogate pair"
+        raise InvalidDefinitions(problem) from error
     except (ValueError, RecursionError) as error:
+        advice = "export the definitions in RabbitMQ's management UI"
         raise InvalidDefinitions(f"the file is not valid JSON: {error}; {advice}") from error
     if not isinstance(document, dict) or document.keys().isdisjoint(SECTIONS):
+        advice = "export them in RabbitMQ's management UI"
         raise InvalidDefinitions(f"the file has no RabbitMQ definitions; {advice}")
     return document

@@ -86,10 +86,25 @@ def test_a_policy_can_have_a_negative_priority():
     ] == [-1]
 
 
-def test_a_hand_written_file_of_rabbitmq_needs_no_version():
-    text = '{"vhosts": [{"name": "shop"}], "queues": [{"name": "jobs", "vhost": "shop"}]}'
+@pytest.mark.parametrize(
+    ("text", "is_export"),
+    [
+        ('{"vhosts": [{"name": "shop"}], "queues": [{"name": "jobs"}]}', True),
+        ('{"queues": [{"name": "jobs", "vhost": "/", "durable": true}]}', True),
+        ('{"x-tags": ["vhost"], "queues": [{"name": "a", "arguments": {"vhost": 1}}]}', False),
+    ],
+)
+def test_a_hand_written_file_of_rabbitmq_needs_no_version(text, is_export):
     content = DefinitionsSource.parse(text.encode(), "file").content
-    assert isinstance(content, Export)
+    assert isinstance(content, Export) == is_export
+
+
+def test_the_error_for_an_unknown_key_lists_each_valid_key_once():
+    with pytest.raises(InvalidDefinitions) as refusal:
+        read_definitions(b"queues: [{name: jobs, zzz: 1}]", Path())
+    keys = str(refusal.value).partition("is unknown; use ")[2].split(", ")
+    assert "length_max" in keys
+    assert len(keys) == len(set(keys))
 
 
 def test_a_damaged_limit_or_export_is_refused_at_its_place():

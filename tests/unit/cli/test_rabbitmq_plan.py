@@ -51,9 +51,15 @@ def test_files_of_any_unicode_encoding_are_read(encoding):
     [
         (b"", "not valid JSON"),
         (b"[" * 100_000, "not valid JSON"),
-        ('{"queues": [{"name": "büro"}]}'.encode("cp1252"), "not valid Unicode"),
+        ('{"queues": [{"name": "büro"}]}'.encode("cp1252"), "not UTF-8 text; save it as UTF-8"),
         (b'{"queues": [{"name": "\\ud800"}]}', "not valid Unicode"),
-        ([{"name": "a"}], "no RabbitMQ definitions"),
+        ([{"name": "a"}], "no RabbitMQ definitions; export them in RabbitMQ's management UI"),
+        ({"queues": [{"name": "a", "length_max": 5}]}, "use `quorumq definitions apply`"),
+        ({"queues": [{"name": "a"}, {"name": "b", "namespace": "c"}]}, "[1] has the key namespace"),
+        ({"exchanges": [{"name": "a", "type": "topic", "delayed": True}]}, "the key delayed"),
+        ({"bindings": [{"source": "a", "queue": "b"}]}, "the key queue"),
+        ({"policies": [{"name": "a", "pattern": "", "settings": {}}]}, "the key settings"),
+        ({"users": [{"name": "a", "disabled": True}]}, "the key disabled"),
         ({"queues": {"name": "a"}}, "queues must be a list"),
         ({"queues": [{"name": "a"}, {}]}, "queues[1] has no name"),
         ({"queues": [{"name": "a", "durable": "false"}]}, "durable must be true or false"),
@@ -63,12 +69,27 @@ def test_files_of_any_unicode_encoding_are_read(encoding):
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_a_malformed_file_is_refused_with_the_cause(document, message):
-    data = document if isinstance(document, bytes) else json.dumps(document).encode()
+def test_a_malformed_file_is_refused_with_the_cause(document, message, tmp_path):
+    file = tmp_path / "shop.json"
+    file.write_bytes(document if isinstance(document, bytes) else json.dumps(document).encode())
     with pytest.raises(CommandFailed) as failure:
-        CliRunner().invoke(imports.rabbitmq, ["-"], input=data, catch_exceptions=False)
+        CliRunner().invoke(imports.rabbitmq, [str(file)], catch_exceptions=False)
+    assert failure.value.message.startswith(f"{file}: ")
     assert message in failure.value.message
     assert failure.value.exit_code == USAGE
+
+
+def test_keys_that_neither_format_has_are_ignored():
+    flags = {"durable": True, "auto_delete": False, "arguments": {}, "comment": "ours"}
+    document = {
+        "queues": [{"name": "jobs", "type": "quorum", **flags}],
+        "exchanges": [{"name": "orders", "type": "topic", "internal": False, **flags}],
+        "policies": [policy("all", "", max_length=5)],
+        "users": [{"name": "ada", "password": "correct horse", "tags": []}],
+    }
+    file = DefinitionsFile(json.dumps(document).encode(), None)
+    file.refuse_native_keys()
+    assert missing(read_export(file, with_users=True)) == []
 
 
 def test_the_virtual_host_comes_from_the_option_or_the_file():
