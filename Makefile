@@ -1,7 +1,7 @@
 # `make help` lists the targets. The stamp files .venv/.installed and .venv/.generated record what
 # is up to date.
 
-PYTHON ?= python3
+PYTHON ?= python$(shell cat .python-version)
 PY := .venv/bin/python
 PROTOS := $(shell find proto -name '*.proto' | LC_ALL=C sort)
 # Merely collecting all simulations is slow, so `make test` takes those of the core and CI the rest.
@@ -29,12 +29,8 @@ INSTALL_LOCKED := $(PY) -m pip install --quiet --disable-pip-version-check --no-
 COMPILE := $(PY) -m compileall -q -j 0
 LARGE_TOOLS := celery|graphql|mypy|mypyc|pip|playwright|prompt_toolkit|pygments/lexers|schemathesis|setuptools|wcwidth
 
-# The locked pip comes first, because the one of Python 3.11 takes twice as long to install the rest.
 $(PY):
-	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is needed")'
 	$(PYTHON) -m venv .venv
-	sed -n '/^pip==/,/# via/p' requirements.lock > .venv/pip.lock
-	$(INSTALL_LOCKED) .venv/pip.lock
 
 # The build requirements are in the lock, so that installing the checkout needs no network.
 # The client's __init__.py holds the version.
@@ -119,7 +115,7 @@ test-all: setup ## Run every test in stages, resuming an earlier run on this com
 test-summary: setup ## List each stage of test-all with its commit and result
 	@$(RUN_STAGES) --summary
 
-# Tracing is slow before Python 3.14, so this omits the exhaustive tier and allows each test longer.
+# Tracing is slow, so this omits the exhaustive tier and allows each test longer.
 COVERAGE_TESTS ?= $(addprefix tests/,unit/cluster unit/partition unit/store scenarios simulation) \
   $(wildcard tests/conformance/test_storage_* tests/conformance/test_transport*)
 coverage: EXHAUSTIVE =
