@@ -1,5 +1,5 @@
 # Builds the image of a node and the `quorumq` command. See docs/operate/deployment.md.
-ARG BASE_IMAGE=python:3.13-slim
+ARG BASE_IMAGE=python:3.14-slim
 
 FROM ${BASE_IMAGE} AS build
 WORKDIR /src

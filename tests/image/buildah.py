@@ -21,12 +21,12 @@ def buildah(*arguments):
 
 
 def ensure_base_image(folder):
-    """Makes a stand-in for python:3.13-slim from Debian's packages, unless it exists."""
+    """Makes a stand-in for python:3.14-slim from Debian's packages, unless it exists."""
     if BASE_IMAGE in buildah("images", "--format={{.Name}}").split():
         return
     root = folder / "base"
     options = ["--variant=minbase", f"--include={_PACKAGES}"]
-    subprocess.run(["debootstrap", *options, "trixie", root], check=True)
+    subprocess.run(["debootstrap", *options, "forky", root], check=True)
     for name in _INDEX_FILES:
         if Path("/", name).exists():
             shutil.copy(Path("/", name), root / name)

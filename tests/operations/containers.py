@@ -23,14 +23,12 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 from string import Template
-from typing import Any, TypeVar
+from typing import Any
 
 from tests.operations.programs import CACHE, conda_program
 from tests.tidy.source import ROOT
 
-R = TypeVar("R")
-
-PYTHON_VERSION = "3.13.16"
+PYTHON_VERSION = "3.14.8"
 HOST_ADDRESS = "10.88.0.1"
 _PATH = "/usr/local/bin:/usr/sbin:/usr/bin"
 _CLONE_NEWNET = 0x40000000
@@ -44,7 +42,7 @@ def can_isolate() -> bool:
     return subprocess.run(probe, capture_output=True).returncode == 0
 
 
-def wait_until(condition: Callable[[], R], what: str, timeout_s: float = 300) -> R:
+def wait_until[R](condition: Callable[[], R], what: str, timeout_s: float = 300) -> R:
     deadline = time.monotonic() + timeout_s
     while not (result := condition()):
         assert time.monotonic() < deadline, f"timed out waiting for {what}"
@@ -203,7 +201,7 @@ class Network:
         with self.hosts_file.open("r+", buffering=8192) as file:
             file.write("".join(["127.0.0.1 localhost\n", *lines]).ljust(4000) + "\n")
 
-    def call(self, function: Callable[..., R], *arguments: Any, **options: Any) -> R:
+    def call[R](self, function: Callable[..., R], *arguments: Any, **options: Any) -> R:
         """Calls a function whose sockets belong to the host."""
         return self._thread.submit(function, *arguments, **options).result()
 

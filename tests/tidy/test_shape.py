@@ -112,19 +112,6 @@ def test_every_task_has_an_owner() -> None:
     assert [task for source in product_sources() for task in ownerless_tasks(source)] == []
 
 
-def test_nobody_waits_by_wait_for() -> None:
-    """Until Python 3.12 it forgets that it was cancelled when what it waits for ends at the same
-    moment; whoever cancelled it then waits for ever. asyncio.timeout does not."""
-    found = [use for source in product_sources() for use in uses_of_wait_for(source)]
-    assert found == []
-
-
-def uses_of_wait_for(source: Source) -> Iterator[str]:
-    for item in source.nodes_if_it_mentions("wait_for"):
-        if isinstance(item, ast.Attribute) and item.attr == "wait_for":
-            yield f"{source.path}:{item.lineno}"
-
-
 def test_pure_modules_never_iterate_over_a_set() -> None:
     pure = [s for s in product_sources() if is_pure(s.module)]
     assert pure
@@ -172,10 +159,6 @@ def test_the_except_and_task_rules_can_fail() -> None:
         assert len(list(ownerless_tasks(snippet(text)))) == 1, text
     assert list(ownerless_tasks(snippet("async def g(tasks):\n  tasks.create_task(f())"))) == []
     assert list(ownerless_tasks(snippet("asyncio.create_task(f())", "cluster.tasks"))) == []
-
-
-def test_the_wait_for_rule_can_fail() -> None:
-    assert list(uses_of_wait_for(snippet("import asyncio\nasyncio.wait_for(f(), 1)"))) != []
 
 
 def test_the_set_rule_can_fail() -> None:

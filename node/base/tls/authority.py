@@ -1,7 +1,7 @@
 """Creates a certificate authority, and issues node and client certificates from it.
 
 Keys are ECDSA P-256. The certificates have the extensions that OpenSSL's strict mode requires,
-which Python enables by default from version 3.13.
+which Python enables by default.
 """
 
 from __future__ import annotations

@@ -43,7 +43,7 @@ async def cost_of(cluster, work, *, messages):
     used = {name: (total - before[name]) / messages for name, total in _totals(cluster).items()}
     functions = Counter()
     for entry in profile.getstats():
-        is_builtin = isinstance(entry.code, str)  # Python 3.14 lists some despite `builtins`.
+        is_builtin = isinstance(entry.code, str)  # Some are listed despite `builtins`.
         if not is_builtin and entry.code.co_filename.startswith(SOURCES):
             file = entry.code.co_filename.removeprefix(f"{ROOT}{os.sep}")
             functions[file, entry.code.co_qualname] += entry.callcount / messages

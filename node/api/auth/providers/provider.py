@@ -86,7 +86,7 @@ def current_secret(setting: str, path: Path) -> str:
 def tls_context(ca_file: Path | None) -> ssl.SSLContext:
     """Returns a context that verifies a provider's certificate and host name."""
     context = ssl.create_default_context(cafile=ca_file)
-    # Python 3.13 sets this flag. It rejects certificates that other clients accept, such as the one
+    # Python sets this flag. It rejects certificates that other clients accept, such as the one
     # that a Samba domain controller creates for itself.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     return context
