@@ -134,6 +134,6 @@ def _accepts_objects(client: Any) -> bool:
         if not client.list_buckets()["Buckets"]:
             client.create_bucket(Bucket=BUCKET)
         client.put_object(Bucket=BUCKET, Key="unrelated", Body=os.urandom(1 << 20))
-    except (BotoCoreError, ClientError):
+    except BotoCoreError, ClientError:
         return False
     return True

@@ -120,7 +120,7 @@ class AmqpQueueClient:
         try:
             _, _, size = _FRAME.unpack(await self._reader.readexactly(_FRAME.size))
             payload = (await self._reader.readexactly(size + 1))[:-1]
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             raise ClusterFailed("the broker closed the connection") from None
         if payload[: _METHOD.size] != _METHOD.pack(*expected):
             error = _ChannelCrashed if payload.startswith(_CRASH) else ClusterFailed

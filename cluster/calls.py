@@ -9,20 +9,15 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from google.protobuf.message import DecodeError, Message
 
 from cluster.interfaces import PeerError, Transport
 
-Q = TypeVar("Q")  # a request
-R = TypeVar("R")  # a response
-M = TypeVar("M", bound=Message)
-N = TypeVar("N", bound=Message)
-
 
 @dataclass(frozen=True, slots=True)
-class PeerMethod(Generic[Q, R]):
+class PeerMethod[Q, R]:
     """A method and its codecs. `name` has the form `module.verb`. The decoders raise ValueError or
     DecodeError."""
 
@@ -33,7 +28,9 @@ class PeerMethod(Generic[Q, R]):
     decode_response: Callable[[bytes], R]
 
 
-def peer_method(name: str, request: type[M], response: type[N]) -> PeerMethod[M, N]:
+def peer_method[M: Message, N: Message](
+    name: str, request: type[M], response: type[N]
+) -> PeerMethod[M, N]:
     """Returns a method whose request and response are generated protobuf messages."""
     return PeerMethod(
         name,
@@ -52,12 +49,12 @@ class PeerCalls:
         self._transport = transport
         self._served: dict[str, tuple[PeerMethod[Any, Any], Callable[[Any], Awaitable[Any]]]] = {}
 
-    def serve(self, method: PeerMethod[Q, R], function: Callable[[Q], Awaitable[R]]) -> None:
+    def serve[Q, R](self, method: PeerMethod[Q, R], function: Callable[[Q], Awaitable[R]]) -> None:
         """Serves `method` with `function`, which raises PeerError to reject a request."""
         assert method.name not in self._served, f"{method.name} is served twice"
         self._served[method.name] = method, function
 
-    async def ask(
+    async def ask[Q, R](
         self,
         node_id: int,
         method: PeerMethod[Q, R],
@@ -82,7 +79,7 @@ class PeerCalls:
         except (ValueError, DecodeError) as error:
             raise PeerError("CORRUPT", f"no answer to {method.name}: {error}") from error
 
-    async def ask_member(
+    async def ask_member[Q, R](
         self, node_id: int, method: PeerMethod[Q, R], request: Q, timeout_s: float
     ) -> R:
         """Works like `ask`, but also accepts this node, which answers without a timeout."""
@@ -91,7 +88,7 @@ class PeerCalls:
         function: Callable[[Q], Awaitable[R]] = self._served[method.name][1]
         return await function(request)
 
-    async def try_ask(
+    async def try_ask[Q, R](
         self, node_id: int, method: PeerMethod[Q, R], request: Q, timeout_s: float
     ) -> R | None:
         """Works like `ask_member`, but returns None instead of raising PeerError."""

@@ -41,7 +41,7 @@ class Lookups:
         try:
             loop = asyncio.get_running_loop()
             infos = await loop.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             return []
         finally:
             del self._pending[host]

@@ -24,7 +24,7 @@ import struct
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 from cluster.buffers import VIEW_BYTES_MIN, Buffer, Buffers, Encoded
 from cluster.frames import Frames, wake
@@ -40,8 +40,6 @@ _ITEM_BYTES = _ITEM.size
 _LIST_BYTES = 64 << 10  # A list of this size is sent at once.
 _BYTES = struct.Struct("<I")
 _CREDIT, _CLOSED = 254, 255  # control kinds; lower values are for the streams' users
-
-_M = TypeVar("_M")
 
 
 class Multiplexer:
@@ -198,8 +196,8 @@ class SharedStream:
                 self._receiver = None
         return self._pop()
 
-    async def dispatch(
-        self, decode: Callable[[int, Buffer], _M], handle: Callable[[_M], Wait | None]
+    async def dispatch[M](
+        self, decode: Callable[[int, Buffer], M], handle: Callable[[M], Wait | None]
     ) -> NoReturn:
         """Decodes each kind and message as it arrives, and calls `handle` with the result. Raises
         the errors of these functions and of `receive`."""

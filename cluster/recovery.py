@@ -20,7 +20,7 @@ from contextlib import suppress
 
 from google.protobuf.empty_pb2 import Empty
 
-from cluster.calls import PeerMethod, R, peer_method
+from cluster.calls import PeerMethod, peer_method
 from cluster.controller.access import ControllerAccess
 from cluster.controller.commands import NoteRecovery
 from cluster.controller.model import CONTROLLER_GROUP_ID, CatalogGroup
@@ -133,7 +133,7 @@ class Recovery:
         except PeerError as error:
             raise RecoveryRefused(f"node {node_id} could not go on alone: {error}") from error
 
-    async def _ask(
+    async def _ask[R](
         self,
         node_id: int,
         method: PeerMethod[pb.RecoveryRequest, R],

@@ -141,7 +141,7 @@ class CatchUpServer:
 
     async def _entry_chunks(
         self, group: Group, snapshot: EngineSnapshot, above: int, last: int
-    ) -> AsyncGenerator[CatchUpChunk, None]:
+    ) -> AsyncGenerator[CatchUpChunk]:
         """Yields the entries with live records, each with its derived row, up to the checkpoint
         index `last`. Later entries arrive as ordinary appends. Raises CorruptRow."""
         loop = asyncio.get_running_loop()

@@ -11,9 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 from types import TracebackType
-from typing import Any, Self, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Self
 
 FailureReader = Callable[[str, BaseException], None]
 
@@ -49,7 +47,7 @@ class TaskGroup:
     def __len__(self) -> int:
         return len(self._children)
 
-    def start(self, coro: Coroutine[Any, Any, T], *, name: str) -> asyncio.Task[T]:
+    def start[T](self, coro: Coroutine[Any, Any, T], *, name: str) -> asyncio.Task[T]:
         """Runs `coro` as a child. Raises TaskGroupClosing once the group is closing."""
         if self._closed or self._cancelling:
             coro.close()

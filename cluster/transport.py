@@ -452,7 +452,7 @@ class _PeerLink:
                 delivered_before, delivered_bytes = delivered_bytes, frames.wire_bytes - waiting
                 is_draining = waiting > 0 and delivered_bytes > delivered_before
                 silent_s = 0.0 if is_draining else silent_s + SIGN_S
-            except (ConnectionError, PeerError):
+            except ConnectionError, PeerError:
                 return
 
     def overflow(self, frames: Frames) -> None:

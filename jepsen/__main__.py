@@ -202,7 +202,7 @@ def main() -> int:
         error.show()
     except CannotRun as error:
         print(f"cannot run: {error}", file=sys.stderr)
-    except (KeyboardInterrupt, click.Abort):
+    except KeyboardInterrupt, click.Abort:
         print("interrupted", file=sys.stderr)
     except Exception:  # Python's own exit code would say that the cluster is wrong
         traceback.print_exc()

@@ -29,7 +29,7 @@ async def http_get(
                 answer = await reader.read()
             finally:
                 writer.transport.abort()  # Closing TLS would wait for a paused node.
-    except (OSError, TimeoutError):
+    except OSError, TimeoutError:
         return 0, ""
     head, _, body = answer.decode(errors="replace").partition("\r\n\r\n")
     return int(head.split(" ", 2)[1]) if head.startswith("HTTP/") else 0, body

@@ -50,7 +50,7 @@ def free_ports(count: int, *, span: int = 1) -> list[int]:
     """
     try:
         highest = int(_EPHEMERAL_RANGE.read_text().split()[0])
-    except (OSError, ValueError):
+    except OSError, ValueError:
         highest = 32_768
     candidates = (
         range(_LOWEST_PORT, highest)

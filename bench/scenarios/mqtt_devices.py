@@ -124,7 +124,7 @@ class Fleet:
             try:
                 client = self.clients[number] = await self._resume(f"device-{number}", number)
                 break
-            except (ClusterFailed, OSError):
+            except ClusterFailed, OSError:
                 if perf_counter() > give_up_at:
                     raise
                 await asyncio.sleep(_RETRY_S)

@@ -132,7 +132,7 @@ async def _live(client: Client) -> AsyncIterator[SteadyLoad]:
             yield load
 
 
-async def _progress(client: Client) -> AsyncGenerator[TransferProgress, None]:
+async def _progress(client: Client) -> AsyncGenerator[TransferProgress]:
     """Yields the progress until the rebuild has ended. Raises ClusterFailed if it stalls."""
     done_bytes, advanced_at = 0, perf_counter()
     while True:

@@ -27,7 +27,7 @@ class RoutingCommands:
         return self._clients[client].routing
 
     async def routing_declare_exchange(
-        self, client: str, name: str, config: Json | None = None, **scope: str
+        self, client: str, name: str, config: Json | None = None, **scope: Any
     ) -> Json:
         settings: Json = {}
         if config is not None:
@@ -68,7 +68,7 @@ class RoutingCommands:
         bindings = [ParseDict(binding, routing_pb2.Binding())]
         return {"added": await self._routing(client).bind_many(bindings, **scope)}
 
-    async def routing_unbind(self, client: str, binding: Json, **scope: str) -> Json:
+    async def routing_unbind(self, client: str, binding: Json, **scope: Any) -> Json:
         return {"removed": int(await self._routing(client).unbind(**_fields(binding) | scope))}
 
     async def routing_list_bindings(self, client: str, binding: Json, **scope: str) -> Json:

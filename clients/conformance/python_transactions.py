@@ -28,7 +28,8 @@ class TransactionCommands:
     async def transaction_send(self, transaction: str, topic: str, records: list[Json]) -> None:
         for record in records:
             given = {name: it for name, it in decode_outgoing(record).items() if it is not None}
-            self._transactions[transaction].send(topic, **{"value": None} | given)
+            given.setdefault("value", None)
+            self._transactions[transaction].send(topic, **given)
 
     async def transaction_publish(
         self, transaction: str, exchange: str, records: list[Json]

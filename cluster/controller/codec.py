@@ -11,7 +11,7 @@ import types
 from collections.abc import Sequence
 from dataclasses import fields, is_dataclass
 from enum import IntEnum
-from typing import Any, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, get_args, get_origin, get_type_hints
 
 from google.protobuf.message import DecodeError, Message
 
@@ -19,8 +19,6 @@ from cluster.calls import PeerMethod
 from cluster.controller import commands as c
 from cluster.controller import model as m
 from cluster.v1 import catalog_pb2 as pb
-
-M = TypeVar("M", bound=Message)
 
 _Plan = list[tuple[str, str, Any]]  # (field, how, type); how: plain, enum, one, list, rows, any
 
@@ -172,7 +170,7 @@ class Codec:
         return cls(**parts)
 
 
-def _parse(message_type: type[M], data: bytes) -> M:
+def _parse[M: Message](message_type: type[M], data: bytes) -> M:
     try:
         return message_type.FromString(data)
     except DecodeError as error:

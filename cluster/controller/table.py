@@ -9,13 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 from operator import attrgetter
-from typing import Generic, TypeVar
-
-Row = TypeVar("Row")
-Key = TypeVar("Key", bound=Hashable)
 
 
-class Table(Generic[Row]):
+class Table[Row]:
     """A table of immutable rows. A change replaces the row."""
 
     def __init__(
@@ -45,7 +41,7 @@ class Table(Generic[Row]):
         """Calls `listener(old, new)` for every change of a row. None stands for an absent row."""
         self._listeners.append(listener)
 
-    def unique(self, key: Callable[[Row], Key]) -> dict[Key, Row]:
+    def unique[Key: Hashable](self, key: Callable[[Row], Key]) -> dict[Key, Row]:
         """Returns an index on a unique key, which the table keeps up to date."""
         rows: dict[Key, Row] = {}
 
@@ -58,7 +54,7 @@ class Table(Generic[Row]):
         self.follow(changed)
         return rows
 
-    def grouped(self, key: Callable[[Row], Key]) -> dict[Key, dict[int, Row]]:
+    def grouped[Key: Hashable](self, key: Callable[[Row], Key]) -> dict[Key, dict[int, Row]]:
         """Returns an index from a non-unique key to rows by number, which is kept up to date."""
         groups: dict[Key, dict[int, Row]] = {}
 

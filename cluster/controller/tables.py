@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar
+from typing import Any
 
 from cluster import features
 from cluster.controller.model import (
@@ -26,8 +26,6 @@ from cluster.controller.model import (
 )
 from cluster.controller.table import Table
 from cluster.pages import Pages
-
-Row = TypeVar("Row")
 
 _AHEAD_MS_MAX = 3_000
 
@@ -103,11 +101,11 @@ class Tables:
         self._changed_nodes: dict[int, None] = {}
         self._changed_groups: dict[int, None] = {}
 
-    def _add(self, table: Table[Row]) -> Table[Row]:
+    def _add[Row](self, table: Table[Row]) -> Table[Row]:
         self._tables[table.row_type] = table
         return table
 
-    def rows_of(self, row_type: type[Row]) -> Mapping[int, Row]:
+    def rows_of[Row](self, row_type: type[Row]) -> Mapping[int, Row]:
         """Returns the rows of one table by number."""
         return self._tables[row_type].rows
 

@@ -10,11 +10,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from itertools import count
 from random import Random
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from jepsen.checkers.bystanders import BESIDE_RESTART, BYSTANDER, OTHER
 
-T = TypeVar("T")
 _RECONNECT_S = 0.01
 _AFTER_ERROR_S = 0.2
 
@@ -87,7 +86,7 @@ class MovingClient:
         self._run: object = None
         self.link: BystanderLink | None = None
 
-    async def request(
+    async def request[T](
         self, name: str, call: Callable[[BystanderLink], Awaitable[T]], **details: object
     ) -> T:
         """Repeats the call through other nodes, and records all attempts as one operation."""
@@ -141,7 +140,7 @@ class MovingClient:
             self._write_instant("ok", {"values": [int(one.body) for one in received]})
         return received
 
-    async def attempt(self, call: Callable[[BystanderLink], Awaitable[T]]) -> T:
+    async def attempt[T](self, call: Callable[[BystanderLink], Awaitable[T]]) -> T:
         """Raises ConnectionAbortedError if the link has closed because its node stops."""
         is_new = self.link is None
         link = self.link = self.link or self._next_link()

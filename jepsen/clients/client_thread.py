@@ -9,9 +9,7 @@ from concurrent.futures import Future
 from functools import partial
 from queue import SimpleQueue
 from threading import Thread
-from typing import TypeVar
 
-T = TypeVar("T")
 CLOSE_TIMEOUT_S = 20.0
 
 _log = logging.getLogger(__name__)
@@ -28,7 +26,7 @@ class ClientThread:
         self._calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         Thread(target=self._serve, name="client", daemon=True).start()
 
-    async def call(self, function: Callable[[], T]) -> T:
+    async def call[T](self, function: Callable[[], T]) -> T:
         result: Future[T] = Future()
         result.set_running_or_notify_cancel()
         self._calls.put(partial(_complete, result, function))
@@ -51,7 +49,7 @@ class ClientThread:
             call()
 
 
-def _complete(result: Future[T], function: Callable[[], T]) -> None:
+def _complete[T](result: Future[T], function: Callable[[], T]) -> None:
     try:
         result.set_result(function())
     except Exception as error:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import quorumq
 from jepsen.cluster import NodeFailed, TestedNode
@@ -19,7 +18,6 @@ DRAIN = "drain"  # and take part again
 REPLACE = "replace"  # drained, removed, wiped, and taken in as somebody new
 INSIST_S = 120.0
 _AGAIN_S = 0.5
-T = TypeVar("T")
 
 
 class NemesisMembership(Nemesis):
@@ -113,7 +111,7 @@ class NemesisMembership(Nemesis):
         cluster = await self._insist(lambda admin: admin.get_cluster())
         return node_id not in [node.node_id for node in cluster.nodes]
 
-    async def _insist(self, work: Callable[[quorumq.Admin], Awaitable[T]]) -> T:
+    async def _insist[T](self, work: Callable[[quorumq.Admin], Awaitable[T]]) -> T:
         """Nodes that start and other faults may be in the way for a while."""
         refusal = ""
         try:

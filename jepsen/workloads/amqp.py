@@ -120,7 +120,7 @@ class AmqpWorkload(Workload):
             try:
                 async with self._listeners.link() as link:
                     await live(self.recorder.new_process(), link)
-            except (AmqpIndeterminate, AmqpRejected):
+            except AmqpIndeterminate, AmqpRejected:
                 await asyncio.sleep(RETRY_S)
 
     def _record(self, process: int, kind: str, function: str, value: Any, error: str = "") -> None:

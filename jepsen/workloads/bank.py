@@ -176,7 +176,7 @@ class BankWorkload(Workload):
             while not self._is_over:
                 try:
                     await self._work(slot, topic)
-                except (ProcessEnded, quorumq.QuorumqError):
+                except ProcessEnded, quorumq.QuorumqError:
                     await asyncio.sleep(LOOK_S)
 
         await together(*(keep_working(i, topic) for topic in NEXT_TOPIC for i in range(WORKERS)))

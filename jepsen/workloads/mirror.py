@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from itertools import count
 from random import Random
-from typing import ClassVar, TypeVar
+from typing import ClassVar
 
 import quorumq
 from jepsen.checkers.bank import TOPICS
@@ -25,7 +25,6 @@ from jepsen.workloads.workload import ProcessEnded, Workload, WorkloadOptions, r
 from quorumq.errors import Unavailable
 from quorumq.v1 import mirrors_pb2 as pb
 
-T = TypeVar("T")
 PRIMARY_NODES = 3
 NAME = "jepsen"
 PROMOTED_AFTER = 0.4  # of the time with faults
@@ -85,7 +84,7 @@ class MirrorWorkload(Workload):
             await together(*map(self._read_site, self._banks))
             await self._banks[PRIMARY].finish()
 
-    async def _ask(self, site: str, ask: Callable[[quorumq.Client], Awaitable[T]]) -> T:
+    async def _ask[T](self, site: str, ask: Callable[[quorumq.Client], Awaitable[T]]) -> T:
         """Repeats the calls through the faults. Raises TimeoutError."""
 
         async def attempt() -> T:

@@ -58,7 +58,7 @@ class ProducerRestartWorkload(Workload):
                         await self._send(process, producer)
                 finally:
                     producer.abort()
-        except (ProcessEnded, quorumq.QuorumqError):
+        except ProcessEnded, quorumq.QuorumqError:
             return
 
     async def _send(self, process: int, producer: quorumq.Producer) -> None:

@@ -94,7 +94,7 @@ class RedisWorkload(Workload):
         try:
             async with self._link() as link:
                 await live(self.recorder.new_process(), link)
-        except (RedisIndeterminate, RedisRejected):
+        except RedisIndeterminate, RedisRejected:
             await asyncio.sleep(RETRY_S)
             return False
         return True

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mappi
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from random import Random
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 import quorumq
 from jepsen.clients.log import is_known
@@ -22,7 +22,6 @@ from quorumq.security import AclAction
 LIBRARY = "library"
 STUBS = "stubs"
 KAFKA = "confluent-kafka"
-T = TypeVar("T")
 _PATIENCE_S = 60.0
 _AGAIN_S = 0.2
 _READS_AT_ONCE = 5  # They share this process's core, and each has a time limit.
@@ -122,7 +121,7 @@ class Workload(ABC):
             **self.topic_settings,
         )
 
-    async def operate(
+    async def operate[T](
         self, process: int, function: str, value: object, work: Callable[[], Awaitable[T]]
     ) -> T:
         """One operation of a process, written down with what `work` returned. Raises NotDone and
@@ -145,7 +144,7 @@ class Workload(ABC):
         while not self.stopping:
             try:
                 await live()
-            except (ProcessEnded, quorumq.QuorumqError):  # the latter while it connects
+            except ProcessEnded, quorumq.QuorumqError:  # the latter while it connects
                 await asyncio.sleep(_AGAIN_S)
 
     async def share(
@@ -249,7 +248,7 @@ class Workload(ABC):
             await self.operate(self.recorder.new_process(), "read-replica", where, read)
 
 
-async def retry(read: Callable[[], Awaitable[T]]) -> T:
+async def retry[T](read: Callable[[], Awaitable[T]]) -> T:
     """Repeats a read while the cluster recovers. Raises TimeoutError with the last failure."""
     failure = "no response"
     with suppress(TimeoutError):

@@ -131,7 +131,7 @@ class BrokerApi:
         context: RequestContext,
         *,
         evict: Evict = asyncio.Task.cancel,
-    ) -> AsyncGenerator[wire.ReadResponse, None]:
+    ) -> AsyncGenerator[wire.ReadResponse]:
         """Reads a topic without a subscription.
 
         If the caller stops iterating while other readers wait for memory, `evict` is called with

@@ -7,7 +7,7 @@ from functools import partial
 
 from google.protobuf.message import Message
 
-from node.api.access.admission import Admission, Q, Serve
+from node.api.access.admission import Admission, Serve
 from node.api.access.exchange_rights import exchange_right
 from node.api.access.queue_rights import queue_right, require_on_queue
 from node.api.access.rules import AUTHENTICATED
@@ -108,7 +108,7 @@ class PolicyApi:
             impact = await self._preview_topic(request.topic, context)
         return pb.PreviewAlterationResponse(impact=impact)
 
-    async def _impact(
+    async def _impact[Q: Message](
         self, plan: Serve[Q, Topic | Subscription], request: Q, context: RequestContext
     ) -> pb.PolicyImpact:
         return await impact_of_row(self._service, await plan(request, context), context)

@@ -19,13 +19,12 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 from node.base.background.timing import until_multiple_s
 
 logger = logging.getLogger(__name__)
 
-K = TypeVar("K")
 
 NAMED_SERIES_MAX = 200  # of a counter whose label is the name of a queue or an exchange
 # Seconds.
@@ -405,7 +404,7 @@ class NodeCounters:
         self.errors[reason] = self.errors.get(reason, 0) + 1
 
 
-def _count_by_name(counts: dict[K, int], key: K, amount: int, unnamed: Callable[[K], K]) -> None:
+def _count_by_name[K](counts: dict[K, int], key: K, amount: int, unnamed: Callable[[K], K]) -> None:
     """Adds to a series, and keeps at most NAMED_SERIES_MAX series in the order of their last use.
 
     To make room, the smallest series of the older half is merged into the catch-all series

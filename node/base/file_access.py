@@ -37,7 +37,7 @@ def list_directory(directory: Path) -> list[Path]:
     try:
         # The dot makes the call require the permission to search the directory, too.
         return [directory / name for name in os.listdir(f"{directory}/.")]
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
 
 

@@ -233,7 +233,7 @@ def unsent_bytes(descriptor: int) -> int:
     """Returns how much of a TCP socket's output waits in the kernel, or 0 if that is unknown."""
     try:
         return int(struct.unpack("i", fcntl.ioctl(descriptor, _SIOCOUTQNSD, bytes(4)))[0])
-    except (OSError, ValueError):  # The descriptor of a closed socket is negative.
+    except OSError, ValueError:  # The descriptor of a closed socket is negative.
         return 0
 
 
@@ -241,7 +241,7 @@ def unread_bytes(descriptor: int) -> int:
     """Returns how much of a socket's input waits in the kernel, or 0 if that is unknown."""
     try:
         return int(struct.unpack("i", fcntl.ioctl(descriptor, termios.FIONREAD, bytes(4)))[0])
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
 
 

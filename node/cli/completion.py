@@ -54,7 +54,7 @@ def _matching(names: _Names, ctx: click.Context, _: click.Parameter, incomplete:
 
     try:
         return sorted({name for name in uvloop.run(look_up()) if name.startswith(incomplete)})
-    except (QuorumqError, CommandFailed, TimeoutError, ValueError):
+    except QuorumqError, CommandFailed, TimeoutError, ValueError:
         return []  # An error message would be printed into the line that is being edited.
 
 

@@ -159,7 +159,7 @@ def run(arguments: list[str] | None = None) -> int:
         sys.stdout.flush()
     except standard_streams.OutputClosed:
         return failures.OK
-    except (KeyboardInterrupt, click.Abort):
+    except KeyboardInterrupt, click.Abort:
         return failures.INTERRUPTED
     except click.exceptions.Exit as error:
         return error.exit_code

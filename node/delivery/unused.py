@@ -9,15 +9,12 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TypeVar
 
 from cluster.api import ControllerUnavailable, NotLeader
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import AT_ONCE_MAX, ask_all
 
 logger = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 
 def expires_in_ms(period_ms: int, idle_ms: int, *, grace_ms: int = 0) -> int:
@@ -28,7 +25,7 @@ def expires_in_ms(period_ms: int, idle_ms: int, *, grace_ms: int = 0) -> int:
     return max(0, period_ms - idle_ms, grace_ms)
 
 
-async def reap(
+async def reap[T](
     kind: str,
     expired: Mapping[str, T],
     delete: Callable[[T], Awaitable[object]],

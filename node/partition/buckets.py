@@ -6,19 +6,16 @@ import zlib
 from collections.abc import Callable, Mapping
 from functools import partial
 from types import MappingProxyType
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from node.partition.state import FrozenSegment
-
-Key = TypeVar("Key")
-Row = TypeVar("Row")
 
 # All tables keyed by subscription id use it, so one scan finds deleted subscriptions in all.
 SUBSCRIPTION_BUCKETS = 64
 _NO_ROWS: Mapping[Any, Any] = MappingProxyType({})
 
 
-class BucketTable(Generic[Key, Row]):
+class BucketTable[Key, Row]:
     """The base of a large StateTable (see state.py), whose subclass assigns keys to buckets.
 
     Each bucket is one checkpoint segment, which `encode` writes and `decode(name, data)` reads.

@@ -14,14 +14,13 @@ from __future__ import annotations
 import struct
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from google.protobuf.message import DecodeError, Message
 
 FORMAT_VERSION = 1
 VERSION_BYTE = bytes((FORMAT_VERSION,))
 
-M = TypeVar("M", bound=Message)
 
 # A segment's name and a function that encodes it, or None if the segment is deleted.
 FrozenSegment = tuple[bytes, Callable[[], bytes] | None]
@@ -130,7 +129,7 @@ class SegmentReader:
         except UnicodeDecodeError as error:
             raise self._damaged(error) from error
 
-    def message(self, kind: type[M]) -> M:
+    def message[M: Message](self, kind: type[M]) -> M:
         """Parses the rest of the segment as a protobuf message."""
         try:
             return kind.FromString(self.take(len(self._data) - self._at))

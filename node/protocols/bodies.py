@@ -81,7 +81,7 @@ def _is_declared_json(record: Record) -> bool:
 def _is_json(value: bytes) -> bool:
     try:
         json.loads(value)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return True
 

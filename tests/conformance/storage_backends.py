@@ -114,7 +114,7 @@ def copy_at_rest(source: Path, target: Path) -> dict[str, int]:
             shutil.copytree(source, target)
             if content() == before:
                 return {name: inode for name, inode, _ in before}
-        except (FileNotFoundError, shutil.Error):
+        except FileNotFoundError, shutil.Error:
             pass  # a file of before a compaction went meanwhile
         shutil.rmtree(target, ignore_errors=True)
     raise AssertionError(f"{source} does not come to rest")

@@ -217,7 +217,7 @@ def check_record(data: bytes) -> bool:
         record = Record.FromString(data)
         batch = encode_batch([record, record])
         ingest(batch, LIMITS, has_producer=False)
-    except (DecodeError, BatchRefused):
+    except DecodeError, BatchRefused:
         return False
     first, second = read_back(fetched(batch, 2)).values()
     assert first == second

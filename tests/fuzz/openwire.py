@@ -60,7 +60,7 @@ def check_frame(data: bytes) -> bool:
                 _check_message(data, general)
             elif data[0] == c.MessageAck.TYPE:
                 _check_ack(data, general)
-        except (MalformedFrame, JmsError):
+        except MalformedFrame, JmsError:
             return False
     return general is not None
 

@@ -34,7 +34,7 @@ def mutate(data: bytes, random: Random, mutate_bytes: Callable[[bytes], bytes]) 
     """Changes one field at any depth. `mutate_bytes` changes what is not a message."""
     try:
         fields = _decode(data)
-    except (IndexError, KeyError):
+    except IndexError, KeyError:
         return mutate_bytes(data)
     boundary = varint(random.choice(_BOUNDARIES))
     if not fields:

@@ -100,7 +100,7 @@ class Interceptor(grpc.GenericRpcHandler):
                 else:
                     await call.write(request)
             await call.done_writing()
-        except (grpc.aio.BaseError, asyncio.InvalidStateError):
+        except grpc.aio.BaseError, asyncio.InvalidStateError:
             pass  # The call has ended, and its status comes with the responses.
         except Abort as abort:
             outbox.put_nowait(abort)

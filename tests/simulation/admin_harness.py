@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 import pytest
 
 from quorumq import methods
@@ -13,11 +11,8 @@ from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import messaging_pb2, records_pb2
 from tests.simulation.cluster import SimCluster
 
-Q = TypeVar("Q")
-R = TypeVar("R")
 
-
-async def ask(
+async def ask[Q, R](
     cluster: SimCluster, node_id: int, method: Method[Q, R], request: Q, *, timeout_s: float = 10.0
 ) -> R:
     """Raises QuorumqError."""
@@ -28,7 +23,7 @@ async def ask(
         raise from_status(failure.code, failure.details, failure.trailers) from failure
 
 
-async def refused(
+async def refused[Q, R](
     cluster: SimCluster, node_id: int, method: Method[Q, R], request: Q, *, timeout_s: float = 10.0
 ) -> QuorumqError:
     """What the request is refused with."""

@@ -18,7 +18,6 @@ import asyncio
 import sys
 from collections.abc import Awaitable
 from random import Random
-from typing import TypeVar
 
 import quorumq
 from quorumq import errors
@@ -27,8 +26,6 @@ from quorumq.v1 import admin_pb2
 from tests.simulation.callers import BROKEN_RULES, Caller
 from tests.simulation.cluster import SimCluster
 from tests.simulation.ledger import Ledger, StreamOrder
-
-T = TypeVar("T")
 
 TOPIC = "t"
 BUFFER_BYTES = [4_000, 50_000, 32 << 20]
@@ -115,7 +112,7 @@ class ClientCaller(Caller):
         await asyncio.sleep(self.random.choice([0.05, 0.5, 2.0]))
 
 
-async def ends(waiting: Awaitable[T], what: str) -> T:
+async def ends[T](waiting: Awaitable[T], what: str) -> T:
     """No call of the library waits for ever."""
     try:
         async with asyncio.timeout(ENDED_WITHIN_S) as limit:
@@ -185,7 +182,7 @@ class Producing(ClientCaller):
                 await ends(client.close(), f"{self.name}: close of the client")
             elif how == "close":
                 await ends(producer.close(), f"{self.name}: close")
-        except (errors.QuorumqError, TimeoutError):
+        except errors.QuorumqError, TimeoutError:
             pass  # records that failed: their futures are asked
         producer.abort()
 
@@ -381,7 +378,7 @@ class Reading(ClientCaller):
         try:
             async with asyncio.timeout(self.random.choice([None, None, 0.0, 0.01])):
                 await ends(reader.commit(self.name), f"{self.name}: commit")
-        except (errors.QuorumqError, TimeoutError):
+        except errors.QuorumqError, TimeoutError:
             return
         self._committed = {partition: {at} for partition, at in positions.items()}
         self.ledger.facts["commits"] += 1

@@ -18,11 +18,9 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from contextvars import Context, copy_context
 from heapq import heappop, heappush
-from typing import Any, TypeVar
+from typing import Any
 
 from tests import work_clock
-
-T = TypeVar("T")
 
 work_clock.install()  # also for the simulations that run without pytest
 
@@ -95,7 +93,7 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
         self.hops = 0  # callbacks run so far: the cheapest trace of a run
         self.set_exception_handler(lambda _loop, context: self._unread.append(context))
 
-    def run(self, coro: Coroutine[Any, Any, T], until_s: float = _DAY_S) -> T:
+    def run[T](self, coro: Coroutine[Any, Any, T], until_s: float = _DAY_S) -> T:
         """Run to the end of `coro`. Raises what it raises, or SimulationError when it deadlocks,
         livelocks, passes `until_s`, leaves tasks behind or leaves an exception that nobody read."""
         self._until = until_s
@@ -170,7 +168,7 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
                 continue
             try:
                 handle.context.run(callback, *handle.args)
-            except (SystemExit, KeyboardInterrupt):
+            except SystemExit, KeyboardInterrupt:
                 raise
             except BaseException as error:
                 message = f"Exception in callback {callback!r}"
@@ -246,7 +244,7 @@ class MillisecondLoop(VirtualTimeLoop):
         return int(self._now * 1000 + 1e-4)
 
 
-def run_simulation(
+def run_simulation[T](
     main: Callable[[random.Random], Coroutine[Any, Any, T]],
     seed: int,
     *,

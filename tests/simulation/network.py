@@ -19,7 +19,7 @@ import math
 import random
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from cluster.identity import ADMISSION_REFUSALS, GREET_METHOD, Identity, decode_hello
 from cluster.interfaces import (
@@ -41,8 +41,6 @@ from cluster.wire import (
     encode_chunk,
 )
 from tests.simulation.packets import Packet, to_envelopes, to_packets
-
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -491,7 +489,7 @@ class SimTransport:
             raise answer
         return answer
 
-    async def _served(self, target: SimTransport, work: Coroutine[Any, Any, T], name: str) -> T:
+    async def _served[T](self, target: SimTransport, work: Coroutine[Any, Any, T], name: str) -> T:
         """The peer's own code runs in the peer's own task: it ends when the peer crashes, and when
         we go away, as gRPC does it. Its bugs are the peer's failures."""
         if target.closed:

@@ -11,7 +11,7 @@ group.flow()                          everything, until nothing moves
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from cluster.raft.configuration import Configuration
 from cluster.raft.core import RaftCore
@@ -19,7 +19,6 @@ from cluster.raft.messages import Entry, Message
 from cluster.raft.state import RaftOptions, Role
 from tests.simulation.raft_replica import REAL, MemoryLog, Replica
 
-MessageT = TypeVar("MessageT", bound=Message)
 _ROUNDS_MAX = 100
 
 
@@ -90,7 +89,9 @@ class RaftGroup:
             replica.core.step(message)
             self.turn(message.to)
 
-    def sent(self, kind: type[MessageT], *, to: int = 0, by: int = 0) -> list[MessageT]:
+    def sent[MessageT: Message](
+        self, kind: type[MessageT], *, to: int = 0, by: int = 0
+    ) -> list[MessageT]:
         """What waits of that kind."""
         return [
             m
@@ -98,14 +99,18 @@ class RaftGroup:
             if isinstance(m, kind) and to in (0, m.to) and by in (0, m.sender)
         ]
 
-    def deliver(self, kind: type[MessageT], *, to: int = 0, by: int = 0) -> list[MessageT]:
+    def deliver[MessageT: Message](
+        self, kind: type[MessageT], *, to: int = 0, by: int = 0
+    ) -> list[MessageT]:
         """Hands over what waits of that kind now, and returns it."""
         chosen = self.drop(kind, to=to, by=by)
         for message in chosen:
             self.step(message)
         return chosen
 
-    def drop(self, kind: type[MessageT], *, to: int = 0, by: int = 0) -> list[MessageT]:
+    def drop[MessageT: Message](
+        self, kind: type[MessageT], *, to: int = 0, by: int = 0
+    ) -> list[MessageT]:
         chosen = self.sent(kind, to=to, by=by)
         self.waiting = [m for m in self.waiting if not any(m is c for c in chosen)]
         return chosen

@@ -15,12 +15,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
 from random import Random
-from typing import TypeVar
 
 from node.log.tiering.names import group_of, upload_of
 from node.store.objects.store import StoredFile, StoreFailed
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -126,7 +123,7 @@ class SimRemoteStore:
         assert "//" not in f"/{name}", f"MinIO refuses the empty part in {name}"
         assert max(map(len, name.split("/"))) <= 255, f"MinIO refuses the long part in {name}"
 
-    async def _request(self, kind: str, effect: Callable[[], T]) -> T:
+    async def _request[T](self, kind: str, effect: Callable[[], T]) -> T:
         self.requests[kind] += 1
         faults, random = self.faults, self._random
         there_s, back_s = random.uniform(*faults.delay_s), random.uniform(*faults.delay_s)
@@ -144,7 +141,7 @@ class SimRemoteStore:
             raise StoreFailed(f"{self.location}: {kind} failed")
         return results[0]
 
-    def _later(self, delay_s: float, effect: Callable[[], T]) -> list[T]:
+    def _later[T](self, delay_s: float, effect: Callable[[], T]) -> list[T]:
         results: list[T] = []
 
         def take_effect() -> None:

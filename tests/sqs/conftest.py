@@ -23,9 +23,9 @@ pytest_collection_modifyitems = in_one_event_loop(__file__)
 @pytest.fixture(scope="package", autouse=True)
 def aws_environment() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
-        for name in list(os.environ):
-            if name.startswith("AWS_") or name.lower() in ("http_proxy", "https_proxy"):
-                patch.delenv(name)
+        for variable in list(os.environ):
+            if variable.startswith("AWS_") or variable.lower() in ("http_proxy", "https_proxy"):
+                patch.delenv(variable)
         patch.setenv("AWS_EC2_METADATA_DISABLED", "true")
         patch.setenv("AWS_CONFIG_FILE", os.devnull)
         patch.setenv("AWS_SHARED_CREDENTIALS_FILE", os.devnull)

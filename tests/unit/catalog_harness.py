@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from cluster.controller import commands as c
 from cluster.controller import model as m
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics import model as tm
-
-ReplyT = TypeVar("ReplyT", bound=c.CatalogReply)
 
 
 def node(node_id: int, incarnation: str = "a", zone: str = "") -> c.Announcement:
@@ -39,7 +35,7 @@ class Cluster:
             command, c.CatalogStamp(log_time_ms=self.now_ms, wall_ms=1_000_000 + self.now_ms)
         )
 
-    def ok(self, command: c.CatalogCommand, kind: type[ReplyT]) -> ReplyT:
+    def ok[ReplyT: c.CatalogReply](self, command: c.CatalogCommand, kind: type[ReplyT]) -> ReplyT:
         reply = self.apply(command)
         assert isinstance(reply, kind), reply
         return reply

@@ -64,7 +64,7 @@ async def _send(stream: Stream, api: str, version: int, **fields: Any) -> tuple[
     kind = ResponseClassRegistry.get_response_class(request.header)
     try:
         return kind, await reader.readexactly(int.from_bytes(await reader.readexactly(4)))
-    except (asyncio.IncompleteReadError, ConnectionError):
+    except asyncio.IncompleteReadError, ConnectionError:
         return kind, b""
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from datetime import timedelta
-from typing import Any, Literal, Protocol, TypeVar
+from typing import Any, Literal, Protocol
 
 from google.protobuf.field_mask_pb2 import FieldMask
 
@@ -18,7 +18,7 @@ from quorumq.arguments import (
     milliseconds,
     seconds,
 )
-from quorumq.channel import MESSAGE_BYTES_MAX, Method, Q, R
+from quorumq.channel import MESSAGE_BYTES_MAX, Method
 from quorumq.connection import Connection
 from quorumq.errors import AlreadyExists, PermissionDenied
 from quorumq.merged_pages import merged_summary, merged_trace
@@ -49,11 +49,6 @@ class _Page(Protocol):
     next_page_token: str
 
 
-T = TypeVar("T")
-P = TypeVar("P", bound=_PageRequest)
-A = TypeVar("A", bound=_Page)
-L = TypeVar("L", connections_pb2.ListConnectionsResponse, connections_pb2.ListConsumersResponse)
-
 _KINDS = {"stream": pb.SUBSCRIPTION_KIND_STREAM, "queue": pb.SUBSCRIPTION_KIND_QUEUE}
 
 
@@ -68,7 +63,9 @@ class ServiceCalls:
     def _timeout_s(self) -> float:
         return seconds("timeout_ms", self.timeout_ms)
 
-    async def _pages(self, method: Method[P, A], request: P) -> AsyncIterator[A]:
+    async def _pages[P: _PageRequest, A: _Page](
+        self, method: Method[P, A], request: P
+    ) -> AsyncIterator[A]:
         """Every answer to a request that is asked for page by page."""
         request.page_size = PAGE_SIZE
         while True:
@@ -78,7 +75,7 @@ class ServiceCalls:
             if not request.page_token:
                 return
 
-    async def _listed(
+    async def _listed[P: _PageRequest, A: _Page, T](
         self, method: Method[P, A], request: P, items: Callable[[A], Iterable[T]], limit: int | None
     ) -> list[T]:
         """Returns the items of all pages, or the first `limit` of them."""
@@ -92,7 +89,7 @@ class ServiceCalls:
                 break
         return found
 
-    async def _call(self, method: Method[Q, R], request: Q, *, extra_ms: int = 0) -> R:
+    async def _call[Q, R](self, method: Method[Q, R], request: Q, *, extra_ms: int = 0) -> R:
         timeout_s = self._timeout_s + extra_ms / 1000
         return await self._connection.call(method, request, timeout_s=timeout_s)
 
@@ -928,7 +925,10 @@ class Admin(ServiceCalls):
         request = connections_pb2.CloseConnectionRequest(connection_id=connection_id, reason=reason)
         return (await self._call(methods.CLOSE_CONNECTION, request)).connection
 
-    async def _merged(self, method: Method[P, L], request: P, field: str, limit: int) -> L:
+    async def _merged[
+        P: _PageRequest,
+        L: (connections_pb2.ListConnectionsResponse, connections_pb2.ListConsumersResponse),
+    ](self, method: Method[P, L], request: P, field: str, limit: int) -> L:
         """Joins the items in `field` of all pages, and names each unlisted node once."""
         if limit < 0:
             raise ValueError(f"limit is {limit}, but must not be negative")

@@ -20,7 +20,6 @@ from typing import (
     Literal,
     SupportsFloat,
     SupportsIndex,
-    TypeVar,
     Union,
     cast,
     get_args,
@@ -33,8 +32,6 @@ from quorumq.v1.admin_pb2 import PLACEMENT_DEDICATED, PLACEMENT_SHARED
 
 Duration = float | timedelta  # a number is in milliseconds
 
-F = TypeVar("F", bound=Callable[..., Any])
-T = TypeVar("T")
 
 PLACEMENTS = {"dedicated": PLACEMENT_DEDICATED, "shared": PLACEMENT_SHARED}
 
@@ -91,11 +88,11 @@ def milliseconds(name: str, duration: Duration | None) -> int | None:
         return math.ceil(duration)
     except TypeError:
         raise wrong_type(name, _DURATION, duration) from None
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         raise ValueError(f"{name} must be finite, not {duration}") from None
 
 
-def config_message(kind: Callable[..., T], settings: Mapping[str, Any]) -> T:
+def config_message[T](kind: Callable[..., T], settings: Mapping[str, Any]) -> T:
     """Builds a protobuf message from keyword arguments, converting durations and short names."""
     fields = {
         name: milliseconds(name, value) if name.endswith(("_ms", "_ms_max")) else value
@@ -155,7 +152,7 @@ def check_types(annotated: object, arguments: Mapping[str, object]) -> None:
             raise wrong_type(name, _describe(hint), arguments[name]) from None
 
 
-def names_arguments(function: F) -> F:
+def names_arguments[F: Callable[..., Any]](function: F) -> F:
     """Replaces an anonymous type error of `function` with one that names the argument."""
 
     def explain(error: Exception, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
@@ -192,7 +189,7 @@ def names_arguments(function: F) -> F:
     return cast(F, wraps(function)(call_async if inspect.iscoroutinefunction(function) else call))
 
 
-def methods_name_arguments(cls: type[T]) -> type[T]:
+def methods_name_arguments[T](cls: type[T]) -> type[T]:
     """Applies `names_arguments` to every public method of a class."""
     for name, member in list(vars(cls).items()):
         if inspect.isfunction(member) and not name.startswith("_"):

@@ -29,7 +29,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from inspect import iscoroutine
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self
 
 from quorumq.admin import Admin, ServiceCalls
 from quorumq.arguments import (
@@ -87,10 +87,8 @@ else:
 
 FETCHED_TOGETHER = 500  # records
 
-S = TypeVar("S", bound=ServiceCalls)
 
-
-class _BlockingService(Blocking[S]):
+class _BlockingService[S: ServiceCalls](Blocking[S]):
     @property
     def timeout_ms(self) -> Duration:
         """The time limit of each call."""

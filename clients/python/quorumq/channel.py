@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
-from typing import Generic, Protocol, Self, TypeVar, runtime_checkable
+from typing import Protocol, Self, runtime_checkable
 
 import grpc
 
@@ -19,11 +19,6 @@ from quorumq.errors import Metadata
 # Request metadata that names the cluster a call is meant for.
 CLUSTER_ID_HEADER = "quorumq-cluster-id"
 MESSAGE_BYTES_MAX = 20 * 1024 * 1024  # a batch of 16 MiB and what stands around it
-
-Q = TypeVar("Q")  # a request
-R = TypeVar("R")  # a response
-Q_contra = TypeVar("Q_contra", contravariant=True)
-R_co = TypeVar("R_co", covariant=True)
 
 
 class WireMessage(Protocol):
@@ -34,10 +29,6 @@ class WireMessage(Protocol):
     def FromString(cls, data: bytes) -> Self: ...
 
 
-M = TypeVar("M", bound=WireMessage)
-N = TypeVar("N", bound=WireMessage)
-
-
 class Kind(Enum):
     UNARY = "unary"
     SERVER_STREAM = "server stream"
@@ -45,7 +36,7 @@ class Kind(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Method(Generic[Q, R]):
+class Method[Q, R]:
     """One RPC. `path` is `/package.Service/Name`. `repeatable`: a request whose outcome is unknown
     may be sent again, because twice is the same as once."""
 
@@ -58,7 +49,7 @@ class Method(Generic[Q, R]):
     repeatable: bool = False
 
 
-def method(
+def method[M: WireMessage, N: WireMessage](
     path: str, kind: Kind, request: type[M], response: type[N], *, repeatable: bool = False
 ) -> Method[M, N]:
     """The Method of two generated messages."""
@@ -83,20 +74,20 @@ class CallFailed(Exception):
         self.trailers = tuple(trailers)
 
 
-class ResponseStream(Protocol[R_co]):
+class ResponseStream[R](Protocol):
     """The answers of a stream. Iterating raises CallFailed when it breaks; it ends when the server
     ended it well."""
 
     def __aiter__(self) -> Self: ...
-    async def __anext__(self) -> R_co: ...
+    async def __anext__(self) -> R: ...
     def cancel(self) -> None:
         """End it at once. Whoever iterates sees CallFailed CANCELLED."""
 
 
-class RequestStream(ResponseStream[R_co], Protocol[Q_contra, R_co]):
+class RequestStream[Q, R](ResponseStream[R], Protocol):
     """Both directions of a stream. One writer at a time."""
 
-    async def write(self, request: Q_contra) -> None:
+    async def write(self, request: Q) -> None:
         """Returns when the request was taken over, waiting while the transport has no room. Raises
         CallFailed."""
 
@@ -113,9 +104,9 @@ class Channel(Protocol):
         """Returns when connected. Raises CallFailed UNAVAILABLE when the attempt fails or the time
         is over: nothing was sent."""
 
-    async def unary(self, method: Method[Q, R], request: Q, *, timeout_s: float) -> R: ...
-    def server_stream(self, method: Method[Q, R], request: Q) -> ResponseStream[R]: ...
-    def bidi_stream(self, method: Method[Q, R]) -> RequestStream[Q, R]: ...
+    async def unary[Q, R](self, method: Method[Q, R], request: Q, *, timeout_s: float) -> R: ...
+    def server_stream[Q, R](self, method: Method[Q, R], request: Q) -> ResponseStream[R]: ...
+    def bidi_stream[Q, R](self, method: Method[Q, R]) -> RequestStream[Q, R]: ...
     async def close(self) -> None:
         """Ends all calls."""
 

@@ -51,7 +51,7 @@ class ClientGuard:
         if not self._is_loop_ending:
             await self._loop_hook.aclose()
 
-    async def _close_with_loop(self) -> AsyncGenerator[None, None]:
+    async def _close_with_loop(self) -> AsyncGenerator[None]:
         """Relies on `asyncio.run` closing suspended generators: asyncio has no shutdown hook."""
         try:
             yield

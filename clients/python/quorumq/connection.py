@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from random import Random
 
 from quorumq import methods
-from quorumq.channel import CallFailed, Channel, ChannelFactory, Method, Q, R
+from quorumq.channel import CallFailed, Channel, ChannelFactory, Method
 from quorumq.cluster_pin import ClusterPin, PinnableChannel
 from quorumq.errors import (
     Closed,
@@ -309,7 +309,7 @@ class Connection:
         node = self.node(leader.client_endpoint)
         return node if node.usable(asyncio.get_running_loop().time()) else None
 
-    async def call(
+    async def call[Q, R](
         self,
         method: Method[Q, R],
         request: Q,
@@ -537,7 +537,7 @@ def _no_node_answers(node: NodeConnection) -> Unreachable:
     return Unreachable(f"no node answers, the last one asked was {node.endpoint}{cause}")
 
 
-async def _attempt(
+async def _attempt[Q, R](
     node: NodeConnection, pin: ClusterPin, method: Method[Q, R], request: Q, timeout_s: float
 ) -> R:
     try:

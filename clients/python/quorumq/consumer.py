@@ -209,7 +209,7 @@ class Consumer:
             try:
                 async with asyncio.timeout(timeout_s):
                     records = [await anext(self)]
-            except (TimeoutError, StopAsyncIteration):
+            except TimeoutError, StopAsyncIteration:
                 return []
             records += self._at_hand(max_records - 1)
         return records

@@ -15,10 +15,10 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
-from typing import Generic, NamedTuple
+from typing import NamedTuple
 
 from quorumq import methods
-from quorumq.channel import CallFailed, R, ResponseStream, method
+from quorumq.channel import CallFailed, ResponseStream, method
 from quorumq.connection import (
     CONNECT_TIMEOUT_S,
     Connection,
@@ -412,7 +412,7 @@ def note_status(leaderless: dict[int, None], status: messaging_pb2.PartitionStat
         leaderless.pop(status.partition, None)
 
 
-class Responses(Generic[R]):
+class Responses[R]:
     """What a node says on a stream. One that says nothing for `silence_s_max()` while somebody
     waits counts as lost. `close` it in the end.
 

@@ -7,7 +7,7 @@ import types
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import closing
 from functools import partial
-from typing import Any, Generic, Self
+from typing import Any, Self
 from weakref import WeakSet
 
 import grpc
@@ -18,8 +18,6 @@ from quorumq.channel import (
     CallFailed,
     Channel,
     Method,
-    Q,
-    R,
     RequestStream,
     ResponseStream,
 )
@@ -232,10 +230,10 @@ class GrpcChannel:
         details = f"no connection to {self._endpoint}{cause or proxy_hint(self._endpoint)}"
         return CallFailed(grpc.StatusCode.UNAVAILABLE, details)
 
-    async def unary(self, method: Method[Q, R], request: Q, *, timeout_s: float) -> R:
+    async def unary[Q, R](self, method: Method[Q, R], request: Q, *, timeout_s: float) -> R:
         return await self._unary(method, request, timeout_s, self._pin.metadata or ())
 
-    async def _unary(
+    async def _unary[Q, R](
         self, method: Method[Q, R], request: Q, timeout_s: float, metadata: Metadata
     ) -> R:
         call = self._calls.get(method.path)
@@ -261,7 +259,7 @@ class GrpcChannel:
                 raise
             raise CallFailed(grpc.StatusCode.CANCELLED, "the channel was closed") from None
 
-    def server_stream(self, method: Method[Q, R], request: Q) -> ResponseStream[R]:
+    def server_stream[Q, R](self, method: Method[Q, R], request: Q) -> ResponseStream[R]:
         call = self._channel.unary_stream(
             method.path,
             request_serializer=method.encode_request,
@@ -273,7 +271,7 @@ class GrpcChannel:
         self._streams.add(stream)
         return stream
 
-    def bidi_stream(self, method: Method[Q, R]) -> RequestStream[Q, R]:
+    def bidi_stream[Q, R](self, method: Method[Q, R]) -> RequestStream[Q, R]:
         call: Any = self._channel.stream_stream(
             method.path, response_deserializer=method.decode_response
         )
@@ -294,7 +292,7 @@ class GrpcChannel:
             stream.release()
 
 
-class _Responses(Generic[R]):
+class _Responses[R]:
     def __init__(
         self,
         call: Any,
@@ -347,7 +345,7 @@ class _Responses(Generic[R]):
         return self._call
 
 
-class _Requests(_Responses[R], Generic[Q, R]):
+class _Requests[Q, R](_Responses[R]):
     def __init__(
         self,
         call: Any,
@@ -364,7 +362,7 @@ class _Requests(_Responses[R], Generic[Q, R]):
             # If the node ends the call during a write, the error handler in `call.write` replaces
             # the node's status with INTERNAL and drops the unread responses.
             await _without_error_handlers(call.write(self._encode(request)))
-        except (grpc.aio.BaseError, grpc.aio.AioRpcError, asyncio.InvalidStateError):
+        except grpc.aio.BaseError, grpc.aio.AioRpcError, asyncio.InvalidStateError:
             raise CallFailed(grpc.StatusCode.UNAVAILABLE, "the stream has ended") from None
         except asyncio.CancelledError:
             call.cancel()
@@ -381,7 +379,7 @@ class _Requests(_Responses[R], Generic[Q, R]):
 
 
 @types.coroutine
-def _without_error_handlers(coroutine: Coroutine[Any, Any, None]) -> Generator[Any, None, None]:
+def _without_error_handlers(coroutine: Coroutine[Any, Any, None]) -> Generator[Any]:
     """Awaits a coroutine. If a future that it waits for fails, closes it and raises the error."""
     with closing(coroutine):
         for future in coroutine.__await__():  # noqa: UP028  # `yield from` would pass the error in

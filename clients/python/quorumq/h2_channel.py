@@ -12,7 +12,7 @@ from functools import partial
 
 from grpc import StatusCode
 
-from quorumq.channel import CallFailed, Method, Q, R, RequestStream, ResponseStream
+from quorumq.channel import CallFailed, Method, RequestStream, ResponseStream
 from quorumq.channel_security import ChannelSecurity, Presented
 from quorumq.cluster_pin import ClusterPin
 from quorumq.connection import report
@@ -59,7 +59,7 @@ class Http2Channel:
         if (failure := connection.failure) is not None:
             raise CallFailed(failure.code, failure.details, failure.trailers)
 
-    async def unary(self, method: Method[Q, R], request: Q, *, timeout_s: float) -> R:
+    async def unary[Q, R](self, method: Method[Q, R], request: Q, *, timeout_s: float) -> R:
         timeout_ms = math.ceil(min(max(timeout_s * 1000, 1), _TIMEOUT_MS_MAX))
         call = self._pinned_call(method)
         call.headers.append(("grpc-timeout", f"{timeout_ms}m"))
@@ -75,12 +75,12 @@ class Http2Channel:
                 raise
         raise CallFailed(StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
 
-    def server_stream(self, method: Method[Q, R], request: Q) -> ResponseStream[R]:
+    def server_stream[Q, R](self, method: Method[Q, R], request: Q) -> ResponseStream[R]:
         call = self._pinned_call(method)
         call.enqueue(request, is_last=True)
         return call
 
-    def bidi_stream(self, method: Method[Q, R]) -> RequestStream[Q, R]:
+    def bidi_stream[Q, R](self, method: Method[Q, R]) -> RequestStream[Q, R]:
         call = self._pinned_call(method)
         self._connection.schedule(call)
         return call
@@ -144,12 +144,12 @@ class Http2Channel:
         if not response.cluster_id:
             connection.fail("it has not joined a cluster yet")
 
-    def _pinned_call(self, method: Method[Q, R]) -> Http2Call[Q, R]:
+    def _pinned_call[Q, R](self, method: Method[Q, R]) -> Http2Call[Q, R]:
         call = self._call(self._current(), method)
         call.headers += self._pin.metadata or ()
         return call
 
-    def _call(self, connection: Http2Connection, method: Method[Q, R]) -> Http2Call[Q, R]:
+    def _call[Q, R](self, connection: Http2Connection, method: Method[Q, R]) -> Http2Call[Q, R]:
         sent = self._security.present(self._material)
         headers = [
             (":method", "POST"),
@@ -175,7 +175,7 @@ class Http2Channel:
         return self._security.explain(failure, sent, was_accepted=was_accepted)
 
 
-async def _only_response(call: Http2Call[Q, R], request: Q) -> R:
+async def _only_response[Q, R](call: Http2Call[Q, R], request: Q) -> R:
     call.enqueue(request, is_last=True)
     responses = [response async for response in call]
     if len(responses) != 1:

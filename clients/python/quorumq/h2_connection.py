@@ -13,7 +13,7 @@ import struct
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Generic, Self, cast
+from typing import Any, Self, cast
 
 from grpc import StatusCode
 from h2 import events
@@ -22,7 +22,7 @@ from h2.errors import ErrorCodes
 from h2.exceptions import FrameTooLargeError, H2Error, ProtocolError, StreamClosedError
 from h2.settings import SettingCodes
 
-from quorumq.channel import MESSAGE_BYTES_MAX, CallFailed, Method, Q, R
+from quorumq.channel import MESSAGE_BYTES_MAX, CallFailed, Method
 from quorumq.h2_status import is_grpc_response, missing_status, status_of_headers, status_of_reset
 
 STREAM_WINDOW_BYTES = 4 * 1024 * 1024
@@ -43,7 +43,7 @@ _31_BITS = 0x7FFF_FFFF
 _INITIAL_WINDOW_BYTES = 65_535
 
 
-class Http2Call(Generic[Q, R]):
+class Http2Call[Q, R]:
     """One RPC. It implements RequestStream and buffers the messages of both directions."""
 
     def __init__(

@@ -9,16 +9,10 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from functools import partial, update_wrapper, wraps
-from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, Self
 
 from quorumq.errors import Closed
 from quorumq.forking import inherited_error
-
-A = TypeVar("A")
-B = TypeVar("B")
-P = ParamSpec("P")
-R = TypeVar("R")
-W = TypeVar("W", bound="Blocking[Any]")
 
 _END_S = 1.0
 # By process id, because a child may inherit a lock that another thread holds.
@@ -44,7 +38,7 @@ class LoopThread:
         """Whether this process is a forked child, in which the thread does not exist."""
         return self._pid != os.getpid()
 
-    def run(
+    def run[R](
         self, coroutine: Coroutine[Any, Any, R], *, stop: Callable[[], object] | None = None
     ) -> R:
         """Its result. If the caller is interrupted, it is cancelled. With `stop` that is called
@@ -77,14 +71,14 @@ class LoopThread:
                 self.tell(_cancel, coroutine)
             raise
 
-    def _submit(self, coroutine: Coroutine[Any, Any, R]) -> Future[R]:
+    def _submit[R](self, coroutine: Coroutine[Any, Any, R]) -> Future[R]:
         with self._lock:
             if self.is_closed:
                 coroutine.close()
                 raise Closed("the client is closed")
             return asyncio.run_coroutine_threadsafe(coroutine, self.loop)
 
-    def call(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    def call[**P, R](self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Its result, from where the loop runs. That may be here: to wait would take for ever."""
         if threading.current_thread() is self._thread:
             return function(*args, **kwargs)
@@ -94,7 +88,9 @@ class LoopThread:
 
         return self.run(called())
 
-    def tell(self, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> None:
+    def tell[**P](
+        self, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs
+    ) -> None:
         """Call it where the loop runs, without waiting. After `close` there is nothing to tell."""
         with suppress(RuntimeError):
             self.loop.call_soon_threadsafe(partial(function, *args, **kwargs))
@@ -150,7 +146,7 @@ async def _end_others() -> None:
         await asyncio.gather(*late, return_exceptions=True)
 
 
-class Blocking(Generic[A]):
+class Blocking[A]:
     """Stands for an object of the asyncio library, `there`."""
 
     def __init__(self, there: A, thread: LoopThread) -> None:
@@ -174,7 +170,7 @@ class Blocking(Generic[A]):
         """Receives the call that created this object. Subclasses may repeat it after a fork."""
 
 
-def waiting(
+def waiting[A, **P, R](
     method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]],
 ) -> Callable[Concatenate[Blocking[A], P], R]:
     """The same, waited for."""
@@ -186,7 +182,9 @@ def waiting(
     return call
 
 
-def starting(method: Callable[[Any], Coroutine[Any, Any, object]]) -> Callable[[W], W]:
+def starting[W: Blocking[Any]](
+    method: Callable[[Any], Coroutine[Any, Any, object]],
+) -> Callable[[W], W]:
     """Waits for a method that returns its own object, and returns the blocking object instead."""
 
     def call(self: W, /) -> W:
@@ -197,7 +195,7 @@ def starting(method: Callable[[Any], Coroutine[Any, Any, object]]) -> Callable[[
     return call
 
 
-def closing(
+def closing[A, **P](
     method: Callable[Concatenate[A, P], Coroutine[Any, Any, object]],
 ) -> Callable[Concatenate[Blocking[A], P], None]:
     """The same, waited for. Nothing if the client is closed, which has closed it too."""
@@ -216,7 +214,9 @@ def closing(
     return call
 
 
-def calling(method: Callable[Concatenate[A, P], R]) -> Callable[Concatenate[Blocking[A], P], R]:
+def calling[A, **P, R](
+    method: Callable[Concatenate[A, P], R],
+) -> Callable[Concatenate[Blocking[A], P], R]:
     """The same, where the loop runs."""
 
     @wraps(method)
@@ -226,7 +226,7 @@ def calling(method: Callable[Concatenate[A, P], R]) -> Callable[Concatenate[Bloc
     return call
 
 
-def overridable(
+def overridable[A, **P, R](
     method: Callable[Concatenate[A, P], R],
 ) -> Callable[Concatenate[Blocking[A], P], R]:
     """Like `calling`, for a method that a subclass may override."""
@@ -239,7 +239,7 @@ def overridable(
     return call
 
 
-def making(
+def making[A, **P, B, W: Blocking[Any]](
     method: Callable[Concatenate[A, P], B], kind: Callable[[B, LoopThread], W]
 ) -> Callable[Concatenate[Blocking[A], P], W]:
     """What it makes, as a `kind`."""
@@ -254,7 +254,7 @@ def making(
     return make
 
 
-def iterating(
+def iterating[A, **P, R](
     method: Callable[Concatenate[A, P], AsyncIterator[R]],
 ) -> Callable[Concatenate[Blocking[A], P], Iterator[R]]:
     @wraps(method)

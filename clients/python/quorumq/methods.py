@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from quorumq.channel import Kind, M, Method, N, method
+from quorumq.channel import Kind, Method, WireMessage, method
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import connections_pb2 as connections
 from quorumq.v1 import events_pb2 as events
@@ -37,11 +37,13 @@ _SERVICE_OF_MODULE = {
 }
 
 
-def _once(request: type[M], response: type[N]) -> Method[M, N]:
+def _once[M: WireMessage, N: WireMessage](request: type[M], response: type[N]) -> Method[M, N]:
     return method(_admin_path(request), Kind.UNARY, request, response)
 
 
-def _repeatable(request: type[M], response: type[N]) -> Method[M, N]:
+def _repeatable[M: WireMessage, N: WireMessage](
+    request: type[M], response: type[N]
+) -> Method[M, N]:
     return method(_admin_path(request), Kind.UNARY, request, response, repeatable=True)
 
 

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Literal, NamedTuple, Protocol, TypeVar
+from typing import Literal, NamedTuple, Protocol
 
 from quorumq import methods
-from quorumq.channel import Method, Q, R
+from quorumq.channel import Method
 from quorumq.connection import Connection, backoff_s
 from quorumq.errors import OutcomeUnknown, from_message
 from quorumq.v1 import admin_pb2, errors_pb2, messaging_pb2
@@ -32,9 +32,6 @@ class _Result(Protocol):
     @property
     def error(self) -> errors_pb2.Error: ...
     def HasField(self, field_name: Literal["error"]) -> bool: ...
-
-
-A = TypeVar("A", bound=_Result)
 
 
 def start_position(start: Start) -> messaging_pb2.StartPosition:
@@ -143,7 +140,7 @@ async def get_positions(
     )
 
 
-async def _ask(
+async def _ask[Q, R, A: _Result](
     connection: Connection,
     method: Method[Q, R],
     request: Callable[[Sequence[int]], Q],

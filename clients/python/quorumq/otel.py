@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextvars import Token
 from functools import partial
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any
 
 try:
     from opentelemetry import context, propagate, trace
@@ -34,8 +34,6 @@ from quorumq.values import Value
 
 __all__ = ["context_of"]
 
-A = TypeVar("A")
-R = TypeVar("R")
 
 _Attributes = dict[str, str | int]
 _HeaderPairs = Sequence[Header | tuple[str, HeaderValue]]
@@ -77,7 +75,7 @@ class MessagingSpans:
         """Returns what a consumer of this subscription calls instead of HeldRecords."""
         return partial(_TracedRecords, self, subscription)
 
-    def in_current_context(self, function: Callable[[A], R]) -> Callable[[A], R]:
+    def in_current_context[A, R](self, function: Callable[[A], R]) -> Callable[[A], R]:
         """Returns a function that runs under the caller's span on whichever thread calls it."""
         current = context.get_current()
 

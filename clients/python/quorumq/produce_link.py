@@ -5,19 +5,18 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
-from typing import Generic
 
-from quorumq.channel import CallFailed, Channel, Method, Q, R, RequestStream
+from quorumq.channel import CallFailed, Channel, Method, RequestStream
 from quorumq.errors import ConnectionLost, QuorumqError, ResourceExhausted, Unreachable, from_status
 from quorumq.tasks import Tasks
 
-Done = Callable[[R | QuorumqError], None]
+type Done[R] = Callable[[R | QuorumqError], None]
 
 OUTSTANDING_MAX = 1024
 _LAST_ANSWERS_S = 1.0
 
 
-class ProduceLink(Generic[Q, R]):
+class ProduceLink[Q, R]:
     """Connects at once and lives until its stream ends, for whatever reason; then it fails all that
     is outstanding, in the order it was sent, and is of no more use: make another one.
 

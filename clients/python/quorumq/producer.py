@@ -548,7 +548,7 @@ class Producer:
                 dedup_id=dedup_id,
                 options=options,
             )
-        except (TypeError, AttributeError):
+        except TypeError, AttributeError:
             check_record_types(timestamp_ms, dedup_id, options)
             raise
         if options is not None:

@@ -10,11 +10,11 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import repeat
-from typing import Literal, TypeVar
+from typing import Literal
 
 from google.protobuf.message import DecodeError
 
-from quorumq.channel import M
+from quorumq.channel import WireMessage
 from quorumq.errors import Corrupt, FeatureNotEnabled
 from quorumq.records import (
     Header,
@@ -26,8 +26,6 @@ from quorumq.records import (
     record_of,
 )
 from quorumq.v1 import columns_pb2, records_pb2
-
-T = TypeVar("T")
 
 # From a tuple of its fields, without a call of Python: half the time of Record(...).
 _record: Callable[[Iterable[object]], Record] = partial(tuple.__new__, Record)
@@ -175,7 +173,7 @@ class ReadBatch:
             for record in self._cut(self._records)
         ]
 
-    def _plain(
+    def _plain[T](
         self, column: Sequence[T], name: Literal["subject", "priority", "dedup_id"]
     ) -> Sequence[T]:
         if len(column) == self._count:
@@ -188,7 +186,7 @@ class ReadBatch:
     def _headers(self) -> list[tuple[Header, ...]]:
         return list(map(decoded_headers, self._cut(self._records)))
 
-    def _cut(self, column: Sequence[T]) -> Sequence[T]:
+    def _cut[T](self, column: Sequence[T]) -> Sequence[T]:
         return column[self._first : self._first + len(self.offsets)]
 
 
@@ -207,7 +205,7 @@ def single_record(topic: str, delivery: columns_pb2.OpaqueDelivery) -> Record | 
     )
 
 
-def _parse(kind: type[M], data: bytes) -> M:
+def _parse[M: WireMessage](kind: type[M], data: bytes) -> M:
     try:
         return kind.FromString(data)
     except DecodeError as error:

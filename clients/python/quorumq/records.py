@@ -202,7 +202,7 @@ def encoded_header(header: Header | tuple[str, HeaderValue]) -> records_pb2.Head
         if isinstance(header, str):
             raise TypeError
         name, value = header[0], header[1]
-    except (TypeError, LookupError):
+    except TypeError, LookupError:
         raise wrong_type("each item of headers", "a (name, value) pair", header) from None
     if not isinstance(name, str):
         raise wrong_type("each name in headers", "str", name)
@@ -253,7 +253,7 @@ def decoded_header(header: records_pb2.Header) -> Header:
             value = float(struct.unpack(">d", raw)[0])
         elif header.type == records_pb2.HEADER_TYPE_BOOL:
             value = bool(struct.unpack(">?", raw)[0])
-    except (struct.error, UnicodeDecodeError):
+    except struct.error, UnicodeDecodeError:
         value = raw
     return Header(header.name, value, header.type)
 

@@ -5,14 +5,11 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 _log = logging.getLogger("quorumq")
 
 
-class Reloading(Generic[T]):
+class Reloading[T]:
     """Loads a value at once, and again when it is needed and older than `max_age_s`.
 
     Only the first load raises. A later failure keeps the previous value, because a file can be

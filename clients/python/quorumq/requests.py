@@ -199,7 +199,7 @@ class Requests:
                     _, reply = self._waiting.get(correlation_id, ("", None))
                     if reply is not None and not reply.done():  # else a repeat, or for others
                         reply.set_result(record)
-            except (Corrupt, RecordTooLarge):
+            except Corrupt, RecordTooLarge:
                 continue  # it is skipped
             except QuorumqError as error:
                 if error.retriable or isinstance(error, OutcomeUnknown):  # the reader goes on

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from types import FrameType
-from typing import Any, TypeVar
+from typing import Any
 
 from quorumq.arguments import Duration, check_positive, seconds
 from quorumq.client import Client
@@ -22,8 +22,6 @@ from quorumq.requests import asks_for_reply
 from quorumq.tasks import Tasks
 from quorumq.typed_handler import TypedHandler
 from quorumq.values import InvalidBody, encode_value
-
-F = TypeVar("F", bound=Callable[..., object])
 
 # With the default shutdown timeout, this fits into the 30 seconds that Kubernetes grants.
 CLOSE_TIMEOUT_MS = 4_000
@@ -66,7 +64,7 @@ class Runner:
         self._registrations: list[_Registration] = []
         self._request_stop: Callable[[], object] | None = None  # set while it runs
 
-    def handler(
+    def handler[F: Callable[..., object]](
         self,
         topic: str,
         subscription: str,

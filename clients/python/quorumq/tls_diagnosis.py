@@ -132,7 +132,7 @@ async def _answers(endpoint: str, context: ssl.SSLContext | None, name: str) -> 
         finally:
             writer.transport.abort()
     # At exit, resolving a name raises RuntimeError, because that needs a new thread.
-    except (OSError, EOFError, RuntimeError, OverflowError, ValueError):
+    except OSError, EOFError, RuntimeError, OverflowError, ValueError:
         return False
 
 

@@ -92,7 +92,7 @@ def validity_problem(options: ConnectOptions, material: ClientTls) -> str:
 def _trust(context: ssl.SSLContext, pem: bytes, source: str) -> None:
     try:
         context.load_verify_locations(cadata=pem.decode())
-    except (ssl.SSLError, ValueError):
+    except ssl.SSLError, ValueError:
         raise ValueError(f"{source} does not hold certificates in PEM format") from None
 
 

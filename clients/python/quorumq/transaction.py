@@ -591,7 +591,7 @@ def _framed(
             dedup_id=None,
             options=options,
         )
-    except (TypeError, AttributeError):
+    except TypeError, AttributeError:
         check_record_types(timestamp_ms, None, options)
         raise
     return framed_record(record.SerializeToString())

@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
 
@@ -46,11 +46,8 @@ from node.v1.definitions_pb2 import StoredRedisKey
 from quorumq.channel import CallFailed
 from quorumq.v1.security_pb2 import CreateTokenResponse
 
-Q = TypeVar("Q", bound=Message)
-R = TypeVar("R")
-M = TypeVar("M", bound=Message)
-Serve = Callable[[Q, RequestContext], Awaitable[R]]
-ApiCall = Callable[[Q, RequestContext], Coroutine[Any, Any, R]]
+type Serve[Q: Message, R] = Callable[[Q, RequestContext], Awaitable[R]]
+type ApiCall[Q: Message, R] = Callable[[Q, RequestContext], Coroutine[Any, Any, R]]
 
 REVIEW_EVERY_S = 1.0
 _PAUSE_PER_TICKET_S = 100e-6  # A series of changes must not keep a node busy with reviews.
@@ -193,11 +190,15 @@ class Admission:
                 await asyncio.sleep(0)
             await self.authorize(ticket, topic, rule)
 
-    def query(self, operation: str, serve: Serve[Q, R], rule: Rule, *more: Rule) -> ApiCall[Q, R]:
+    def query[Q: Message, R](
+        self, operation: str, serve: Serve[Q, R], rule: Rule, *more: Rule
+    ) -> ApiCall[Q, R]:
         """Returns an API call that admits a request and then passes it to a service."""
         return self._call(operation, (rule, *more), lambda t, request: serve(request, t.context))
 
-    def change(self, operation: str, serve: Serve[Q, R], rule: Rule, *more: Rule) -> ApiCall[Q, R]:
+    def change[Q: Message, R](
+        self, operation: str, serve: Serve[Q, R], rule: Rule, *more: Rule
+    ) -> ApiCall[Q, R]:
         """Works like `query` for an administrative change, which the audit log records. If it
         removes data or changes its limits, so does the event log."""
 
@@ -234,7 +235,7 @@ class Admission:
 
         return self._call(operation, (rule, *more), audited)
 
-    async def run_change(
+    async def run_change[R](
         self,
         operation: str,
         context: RequestContext,
@@ -245,7 +246,7 @@ class Admission:
         """Admits and runs a change that is not an RPC. The audit log shows `audited` for it."""
         return await self.change(operation, lambda *_: run(), lambda *_: needs())(audited, context)
 
-    def download(
+    def download[Q: Message, M: Message](
         self,
         operation: str,
         serve: Serve[Q, M],
@@ -357,7 +358,7 @@ class Admission:
             ticket.reviewed_changes = self.catalog.access_changes
             self._tickets[ticket] = None
 
-    def _call(
+    def _call[Q: Message, R](
         self, operation: str, rules: tuple[Rule, ...], run: Callable[[Ticket, Q], Awaitable[R]]
     ) -> ApiCall[Q, R]:
         async def call(request: Q, context: RequestContext) -> R:

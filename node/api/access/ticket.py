@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Protocol, Self, TypeVar
+from typing import Protocol, Self
 
 from node.api.auth.credentials import Origin
 from node.api.auth.permissions import Permission, Principal
 from node.api.context import RequestContext
 from node.base.rpc.errors import RequestRefused
 from node.store.metadata.topics.model import Topic
-
-T = TypeVar("T")
 
 _PERMISSIONS_MAX = 1_000
 
@@ -85,14 +83,14 @@ class Ticket:
         if not self.is_valid():
             raise self._refusal()
 
-    def guard(self, start: Callable[[], Awaitable[T]]) -> Awaitable[T]:
+    def guard[T](self, start: Callable[[], Awaitable[T]]) -> Awaitable[T]:
         """Awaits `start()`, but cancels it and raises RequestRefused if the call is revoked."""
         return start() if self.reviewer is None else self._guarded(start)
 
     async def sleep(self, seconds: float) -> None:
         await self.guard(lambda: asyncio.sleep(seconds))
 
-    async def _guarded(self, start: Callable[[], Awaitable[T]]) -> T:
+    async def _guarded[T](self, start: Callable[[], Awaitable[T]]) -> T:
         if self.revocation is None:
             try:
                 async with asyncio.timeout(None) as self._scope:

@@ -11,9 +11,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 
+from google.protobuf.message import Message
+
 from cluster.controller.model import OperationKind
 from node.api.access import dead_letter_rights
-from node.api.access.admission import AS_REFUSALS, Admission, Q, R, Serve
+from node.api.access.admission import AS_REFUSALS, Admission, Serve
 from node.api.access.authors import authorship_of
 from node.api.access.queue_rights import forwarding_rights
 from node.api.access.rules import (
@@ -93,7 +95,7 @@ class AdminApi:
         self._add_cluster_calls(service, admission)
         self._add_monitoring_calls(service, admission)
 
-    def _guarded(self, serve: Serve[Q, R]) -> Serve[Q, R]:
+    def _guarded[Q: Message, R](self, serve: Serve[Q, R]) -> Serve[Q, R]:
         return guarded(self._require_consent, serve)
 
     def _add_topic_calls(self, service: AdminService, admission: Admission) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from node.api.admin.cluster_sample import ClusterSample
 from node.api.admin.statistics import AdminStatistics
@@ -16,7 +16,6 @@ from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import queues_pb2
 from quorumq.v1.queues_pb2 import ListOrder
 
-T = TypeVar("T")
 ListRequest = pb.ListTopicsRequest | pb.ListSubscriptionsRequest | queues_pb2.ListQueuesRequest
 
 
@@ -38,7 +37,7 @@ class Ranking:
     def __init__(self, statistics: AdminStatistics) -> None:
         self._statistics = statistics
 
-    async def page(
+    async def page[T](
         self,
         request: ListRequest,
         listed: Sequence[Ranked],

@@ -14,7 +14,6 @@ from node.delivery.subscriptions.partition_pages import decode_page_token, encod
 from node.store.metadata.partition_router import PartitionOperation, PartitionRouter
 from node.store.metadata.topics.model import Topic
 from node.v1 import monitoring_pb2 as own
-from quorumq.channel import Q, R
 from quorumq.v1 import admin_pb2 as pb
 
 PARTITIONS_PER_PAGE = 64
@@ -30,7 +29,7 @@ _ELECTION_WAIT_S = 0.3
 _UNAVAILABLE = ("NO_LEADER", "FEATURE_NOT_ENABLED")
 
 
-async def ask_briefly(
+async def ask_briefly[Q, R](
     router: PartitionRouter,
     group_id: int,
     operation: PartitionOperation[Q, R],

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TypeVar
 
 from google.protobuf.empty_pb2 import Empty
 
@@ -60,7 +59,6 @@ __all__ = [
     "acl_rules",
 ]
 
-Q = TypeVar("Q")
 
 _ADMINISTRATOR = Permission(Action.ADMIN)
 _MANAGING = (Action.ADMIN, Action.ALTER)  # On the cluster, these allow changing ACLs.
@@ -204,7 +202,7 @@ class SecurityApi:
             run=lambda: self._service.set_user_note(user, note, context),
         )
 
-    async def for_new_user(
+    async def for_new_user[Q](
         self,
         user: str,
         change: Callable[[Q, RequestContext], Awaitable[object]],

@@ -10,7 +10,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass, fields
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from google.protobuf.empty_pb2 import Empty
 
@@ -42,13 +42,11 @@ from node.store.metadata.workers import by_node
 from node.store.replica.instance_sizes import Figure
 from node.store.storage.disk_watch import DiskRoom
 from node.v1 import monitoring_pb2 as own
-from quorumq.channel import Q
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import queues_pb2
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 ITEMS = 100
 ITEMS_MAX = 1_000
@@ -389,7 +387,7 @@ class AdminStatistics:
         except Exception:  # A failed task would stop the node, which statistics must never do.
             logger.exception("sampling the partitions for GetStatistics failed")
 
-    async def _gather(
+    async def _gather[Q](
         self,
         node_ids: Sequence[int],
         method: PeerMethod[Q, own.LeaderSample],
@@ -404,7 +402,7 @@ class AdminStatistics:
         return [sample for sample in answers if sample is not None]
 
 
-async def _kept(items: Sequence[T], is_kept: Callable[[T], bool]) -> list[T]:
+async def _kept[T](items: Sequence[T], is_kept: Callable[[T], bool]) -> list[T]:
     return [item async for item in paced(items) if is_kept(item)]
 
 

@@ -6,7 +6,7 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, quote, quote_plus, urlencode
 
 from node.api.auth import issuer_requests
@@ -18,8 +18,6 @@ from node.api.auth.providers.calls import CALLS_MAX, WAIT_S_MAX, ProviderCalls
 from node.api.auth.providers.provider import LoginDenied, ProviderFailed, current_secret
 from node.base.counters import NodeCounters
 from node.base.rpc.errors import RequestRefused, throttled
-
-T = TypeVar("T")
 
 DISCOVERY_REFRESH_S = 300.0
 RETRY_S = 5.0
@@ -140,7 +138,7 @@ class OidcClient:
         url = (await self._current_endpoints()).user_info
         return await self._call(lambda: self._get_user_info(url, access_token)) if url else None
 
-    async def _call(self, start: Callable[[], Awaitable[T]]) -> T:
+    async def _call[T](self, start: Callable[[], Awaitable[T]]) -> T:
         try:
             async with self.calls.turn():
                 return await self.calls.run(start())

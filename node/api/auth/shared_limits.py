@@ -25,7 +25,6 @@ from node.api.auth.failed_logins import FailedLogins
 from node.api.auth.quotas import PrincipalQuotas, Traffic
 from node.base.rpc.fan_out import ask_each
 from node.v1 import security_pb2 as pb
-from quorumq.channel import Q, R
 
 REPORT_EVERY_S = 0.05
 _TIMEOUT_S = 0.5
@@ -71,7 +70,7 @@ class SharedLimits:
                 logins.on_failure = partial(self._note_failure, kind) if is_shared else None
             await self._cluster.controller.shows(catalog.version + 1)
 
-    async def _ask_siblings(self, method: PeerMethod[Q, R], request: Q) -> list[R]:
+    async def _ask_siblings[Q, R](self, method: PeerMethod[Q, R], request: Q) -> list[R]:
         """Returns the answers of the other workers that answer in time."""
         calls = self._cluster.calls
         alive = list(filter(self._cluster.is_alive, self._siblings))

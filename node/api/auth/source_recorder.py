@@ -203,7 +203,7 @@ class SourceRecorder:
             for sources, topic_ids in additions.items():
                 for batch in slices(topic_ids, _TOPICS_PER_COMMAND):
                     await self._add(batch, sources, Deadline(HOLD_S))
-        except (RequestRefused, StorageError):
+        except RequestRefused, StorageError:
             forwards.unrecorded.update(arrivals)
             return False
         return forwards is forwards_of(self._catalog)

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from google.protobuf.message import Message
 
-from node.api.access.admission import Q, R, Serve
+from node.api.access.admission import Serve
 from node.api.context import RequestContext
 
 RequireConsent = Serve[Message, None]
 
 
-def guarded(require_consent: RequireConsent | None, serve: Serve[Q, R]) -> Serve[Q, R]:
+def guarded[Q: Message, R](
+    require_consent: RequireConsent | None, serve: Serve[Q, R]
+) -> Serve[Q, R]:
     """`require_consent` is None for an API that only other brokers' protocols use."""
 
     async def checked(request: Q, context: RequestContext) -> R:

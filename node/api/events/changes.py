@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
@@ -54,8 +54,6 @@ from quorumq.v1 import (
     transactions_pb2,
 )
 from quorumq.v1.messaging_pb2 import SETTLEMENT_OUTCOME_SETTLED
-
-R = TypeVar("R")
 
 # An alteration is logged only if it changes one of these settings.
 _LIMITS = frozenset(
@@ -132,7 +130,7 @@ class ChangeEvents:
         # Counts the messages of an exclusive queue, given its key.
         self.count_exclusive: Callable[[str], Awaitable[int | None]] | None = None
 
-    async def observe(
+    async def observe[R](
         self,
         operation: str,
         request: Message,

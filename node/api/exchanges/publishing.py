@@ -12,7 +12,6 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.exchange_rights import exchange_right, may_describe, route_effects
@@ -63,7 +62,6 @@ __all__ = [
     "naming_queue",
 ]
 
-T = TypeVar("T")
 
 _MISSING_MAX = 32
 # A paused caller checks this often whether its quotas allow it to continue.
@@ -154,7 +152,7 @@ class ExchangePublisher(OrderedPublisher):
         find = partial(self.look_up, exchange, keys, headers, record)
         return await self.await_disk(find, lambda route: [route])
 
-    async def await_disk(
+    async def await_disk[T](
         self, find: Callable[[], Awaitable[T]], routes_of: Callable[[T], Iterable[Route]]
     ) -> T:
         """Returns the result of `find` once no full disk keeps its queues from taking messages.

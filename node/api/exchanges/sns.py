@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TypeVar
 
 from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.exchange_rights import exchange_right
@@ -57,8 +56,6 @@ __all__ = [
     "topic_arguments",
 ]
 
-T = TypeVar("T")
-R = TypeVar("R")
 
 _REJECTING = queues_pb2.QUEUE_OVERFLOW_REJECT_PUBLISH, queues_pb2.QUEUE_OVERFLOW_REJECT_PUBLISH_DLX
 
@@ -260,7 +257,7 @@ def _rows_of(subscription: SnsSubscription | None) -> list[StoredBinding]:
     return model.bindings_of(model.with_attributes(row, subscription.attributes))
 
 
-async def _first(convert: Callable[[T], R | None], items: Iterable[T], count: int) -> list[R]:
+async def _first[T, R](convert: Callable[[T], R | None], items: Iterable[T], count: int) -> list[R]:
     """Returns the first results that are not None."""
     found: list[R] = []
     async for item in paced(items):

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from copy import deepcopy
-from typing import TypeVar
 
 from google.protobuf.message import Message
 
@@ -26,8 +25,6 @@ from node.store.metadata.topics.subscription_settings import bad_config
 from node.v1.provisioning_pb2 import Resource
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.queues_pb2 import QueueConfig
-
-M = TypeVar("M", bound=Message)
 
 PREVIEWED_CALLS_MAX = 10_000
 CHECKED_CALLS_MAX = 200  # in one request
@@ -171,7 +168,7 @@ def _shown(message: Message, name: str) -> str:
     return "none" if field.has_presence and not message.HasField(name) else repr(value)
 
 
-def differing(one: M, other: M) -> list[str]:
+def differing[M: Message](one: M, other: M) -> list[str]:
     """Returns the fields whose values differ. An absent field counts as 0 or empty."""
     names = one.DESCRIPTOR.fields_by_name
     return [name for name in names if getattr(one, name) != getattr(other, name)]

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
 from itertools import takewhile
 from operator import itemgetter
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from node.delivery.push.source import Disposition, SettlingSource
 from quorumq.v1.messaging_pb2 import AckRequest
@@ -21,12 +21,11 @@ SETTLED_PER_TURN = 5_000
 
 # A delivery is a tuple, because one is built for each message. It begins with the adapter's
 # consumer, which has a `source`, and that source's receipt. The adapter may add further fields.
-D = TypeVar("D", bound=tuple[Any, ...])
-Tagged = list[tuple[int, D]]
+type Tagged[D: tuple[Any, ...]] = list[tuple[int, D]]
 receipt_of = itemgetter(1)
 
 
-class Settlement(NamedTuple, Generic[D]):
+class Settlement[D: tuple[Any, ...]](NamedTuple):
     """Holds deliveries that have left their ledger but have not reached their source."""
 
     taken: Tagged[D]
@@ -48,7 +47,7 @@ class TransactionInputs(NamedTuple):
 NO_INPUTS = TransactionInputs()
 
 
-class DeliveryLedger(Generic[D]):
+class DeliveryLedger[D: tuple[Any, ...]]:
     """Maps delivery tags to deliveries. The adapter adds to `outstanding`, with increasing tags."""
 
     def __init__(self) -> None:
@@ -75,7 +74,7 @@ class DeliveryLedger(Generic[D]):
         self.outstanding = OrderedDict(sorted([*self.outstanding.items(), *taken]))
 
 
-def by_consumer(taken: Tagged[D]) -> dict[Any, list[D]]:
+def by_consumer[D: tuple[Any, ...]](taken: Tagged[D]) -> dict[Any, list[D]]:
     groups: dict[Any, list[D]] = {}
     for _, delivery in taken:
         consumer = delivery[0]
@@ -86,7 +85,7 @@ def by_consumer(taken: Tagged[D]) -> dict[Any, list[D]]:
     return groups
 
 
-async def enlist(
+async def enlist[D: tuple[Any, ...]](
     settlements: Iterable[Settlement[D]], stack: ExitStack
 ) -> tuple[TransactionInputs, list[Settlement[D]]]:
     """Lends deliveries to a committing transaction until `stack` exits. Raises RequestRefused.

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from functools import partial
-from typing import Concatenate, NamedTuple, ParamSpec, TypeVar
+from typing import Concatenate, NamedTuple
 
 from node.api.access.admission import AS_REFUSALS, REVIEW_EVERY_S, Admission
 from node.api.access.reply_topics import may_name_reply
@@ -65,9 +65,7 @@ from node.v1 import wire_pb2 as wire
 from quorumq.v1.messaging_pb2 import AckRequest
 from quorumq.v1.records_pb2 import Record
 
-T = TypeVar("T")
-P = ParamSpec("P")
-_StreamCall = Callable[Concatenate["StreamEntriesApi", str, P], Awaitable[T]]
+type _StreamCall[**P, T] = Callable[Concatenate["StreamEntriesApi", str, P], Awaitable[T]]
 
 _DESCRIBE = AccessRule(Action.DESCRIBE)
 _DELETE = AccessRule(Action.DELETE)
@@ -115,7 +113,7 @@ class EntryWriter:
         topic = self._catalog.topic(self.topic.number)
         return topic is None or topic.name != self.topic.name
 
-    def offer(self, entry: NewEntry, report: Reporter[T]) -> asyncio.Future[T] | None:
+    def offer[T](self, entry: NewEntry, report: Reporter[T]) -> asyncio.Future[T] | None:
         """Queues an entry, or returns None if it needs `StreamEntriesApi.open_writer`."""
         if not self._accepts(len(entry.record)):
             return None
@@ -128,7 +126,7 @@ class EntryWriter:
                 return None
         return self.queue(entry, report)
 
-    def offer_batch(
+    def offer_batch[T](
         self, records: Sequence[bytes], report: Reporter[T]
     ) -> asyncio.Future[T] | None:
         """Queues entries with automatic ids and no trim. If it returns None, they have to be
@@ -142,7 +140,7 @@ class EntryWriter:
         self.count(len(records), size)
         return self._service.add_plain(self.group_id, self.topic.name, self.limits, records, report)
 
-    def queue(self, entry: NewEntry, report: Reporter[T]) -> asyncio.Future[T]:
+    def queue[T](self, entry: NewEntry, report: Reporter[T]) -> asyncio.Future[T]:
         self.count(1, len(entry.record))
         return self._service.add(self.group_id, self.topic.name, self.limits, entry, report)
 
@@ -189,7 +187,7 @@ class AdmittedExpiry(NamedTuple):
     outcomes: list[int]
 
 
-def _retried_in_successor(method: _StreamCall[P, T]) -> _StreamCall[P, T]:
+def _retried_in_successor[**P, T](method: _StreamCall[P, T]) -> _StreamCall[P, T]:
     """Repeats a call whose stream has expired or was renamed, as another may have its name now."""
 
     async def call(api: StreamEntriesApi, name: str, /, *args: P.args, **kwargs: P.kwargs) -> T:

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.ticket import Ticket
@@ -70,7 +70,6 @@ __all__ = [
     "ids_of",
 ]
 
-T = TypeVar("T")
 WhileWaiting = Callable[[], AbstractContextManager[None]]
 
 # These reasons mean that the stream or the group does not exist.
@@ -443,7 +442,7 @@ class StreamGroupApi:
         topic = self._access.catalog.topic(row.topic) or topic  # It may have been replaced.
         return Group(self._router.group_id(topic, ref.partition), _queue_id(row))
 
-    async def _in_group(
+    async def _in_group[T](
         self, ref: GroupRef, context: RequestContext, run: Callable[[Group], Awaitable[T]]
     ) -> T:
         """Runs again if this node has missed that the group was deleted and created anew."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
-from typing import TypeVar
 
 from node.api.access.admission import Admission
 from node.api.access.ticket import Ticket
@@ -18,8 +17,6 @@ from node.store.metadata.events.names import topic_resource
 from node.store.metadata.partition_router import full_name
 from node.store.metadata.topics.model import Topic
 from quorumq.v1.admin_pb2 import DeleteRecordsRequest
-
-T = TypeVar("T")
 
 
 async def authorize_removal(
@@ -40,7 +37,7 @@ async def authorize_removal(
         await admission.authorize(ticket, None, rule)
 
 
-async def remove(
+async def remove[T](
     admission: Admission, ticket: Ticket, topic: Topic, run: Callable[[], Awaitable[T]]
 ) -> T:
     """Authorizes and runs a removal. It is audited, unless Redis clients created the topic."""

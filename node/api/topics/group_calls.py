@@ -16,7 +16,6 @@ from collections.abc import (
 )
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from typing import TypeVar
 
 from node.api.access.admission import Admission
 from node.api.access.group_rights import (
@@ -43,8 +42,6 @@ from node.delivery.kafka_groups.terms import CoordinatorTerm
 from node.store.metadata.objects.model import GROUP_KIND
 from node.store.metadata.topics.names import escape
 from node.v1.objects_pb2 import AuditedObject
-
-T = TypeVar("T")
 
 # For a group with members, operations with these endings need not catch up with the controller.
 _ROUTINE = ("Heartbeat", "SyncGroup", "LeaveGroup")
@@ -118,7 +115,7 @@ class GroupCalls:
         has_rights = (context.has(Permission(Action.CONSUME, topic, key)) for topic in topics)
         return self._coordinator.has_subscriptions(key, partitions) and all(has_rights)
 
-    async def _audited(
+    async def _audited[T](
         self,
         operation: str,
         group: HostedGroup,

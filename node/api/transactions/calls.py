@@ -11,7 +11,6 @@ import asyncio
 from collections.abc import Awaitable, Callable, Container, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
 from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.exchange_rights import may_describe
@@ -58,7 +57,6 @@ from quorumq.v1.messaging_pb2 import AckRequest
 
 __all__ = ["TIMEOUT_MS_MAX", "ProducerEpoch", "TransactionApi"]
 
-T = TypeVar("T")
 
 STEP_ITEMS_MAX = 20_000
 SESSION_BYTES_MAX = 64
@@ -199,7 +197,7 @@ class TransactionApi:
         attempt = partial(self._charged, user, step, messages, run) if user else run
         await commit_with_retries(attempt, deadline, QUICK_RETRY_S)
 
-    async def _charged(
+    async def _charged[T](
         self,
         user: str,
         step: pb.TransactRequest,

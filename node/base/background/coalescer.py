@@ -5,15 +5,11 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from itertools import islice
-from typing import TypeVar
 
 from cluster.tasks import TaskGroup
 
-K = TypeVar("K")
-T = TypeVar("T")
 
-
-class Coalescer(dict[K, deque[T]]):
+class Coalescer[K, T](dict[K, deque[T]]):
     """Maps each destination to its waiting items, and keeps one request per destination in flight.
 
     `coalescer[key].append(item)` submits an item. As in a defaultdict, the lookup creates a missing

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Hashable
 from contextlib import suppress
-from typing import TypeVarTuple
 
 from cluster.tasks import TaskGroup, TaskGroupClosing
-
-A = TypeVarTuple("A")
 
 
 class KeyedTasks:
@@ -19,7 +16,7 @@ class KeyedTasks:
         self._tasks = tasks
         self._name = name
 
-    def start(self, key: Hashable, work: Callable[[*A], Awaitable[object]], *args: *A) -> None:
+    def start[*A](self, key: Hashable, work: Callable[[*A], Awaitable[object]], *args: *A) -> None:
         """Starts `work(*args)`, unless the key already has a task or the owner is stopping."""
 
         async def run() -> None:

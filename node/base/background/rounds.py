@@ -5,24 +5,20 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Generic, TypeVar
 
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.coalescer import Coalescer
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 # Callers are grouped by the period in which they arrive. Each period has its own calls of `serve`,
 # so a call that gets no answer does not hold up the callers of later periods.
 _PERIOD_S = 0.1
 
 # An item and its answer. The answer holds one result, or is `_NOT_SERVED`. None could be a result.
-_Caller = tuple[T, "asyncio.Future[Sequence[R]]"]
+type _Caller[T, R] = tuple[T, "asyncio.Future[Sequence[R]]"]
 _NOT_SERVED = ()
 
 
-class SharedRounds(Generic[T, R]):
+class SharedRounds[T, R]:
     """Passes the items that arrive during one call of `serve` to the next call.
 
     `serve` returns a result for each item, or raises an error for all of them. It begins only after
@@ -77,7 +73,7 @@ class SharedRounds(Generic[T, R]):
                 _abandon(caller)
 
 
-def _abandon(caller: _Caller[T, R]) -> None:
+def _abandon[T, R](caller: _Caller[T, R]) -> None:
     """Answers with no result, which makes the caller call `serve` by itself."""
     _, future = caller
     if not future.done():

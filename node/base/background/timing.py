@@ -5,12 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from node.base.rpc.call import Deadline
-
-T = TypeVar("T")
-E = TypeVar("E", bound=Exception)
 
 # These are the pauses between attempts. The quick one is for work that a client waits for, and the
 # slow one for failures that usually last.
@@ -68,7 +65,7 @@ def until_multiple_s(interval_s: float) -> float:
     return left_s if left_s > interval_s / 10 else left_s + interval_s
 
 
-async def retry(
+async def retry[T, E: Exception](
     attempt: Callable[[], Awaitable[T]],
     deadline: Deadline | None = None,
     *,

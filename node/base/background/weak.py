@@ -9,12 +9,9 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable
 from types import MethodType
-from typing import ParamSpec
-
-P = ParamSpec("P")
 
 
-def weakly(method: Callable[P, None]) -> Callable[P, None]:
+def weakly[**P](method: Callable[P, None]) -> Callable[P, None]:
     """Returns a function that calls the bound method for as long as its object exists."""
     assert isinstance(method, MethodType)
     owner = weakref.ref(method.__self__)

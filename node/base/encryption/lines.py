@@ -31,7 +31,7 @@ def open_line(line: str, keyring: Keyring) -> str | None:
         for key in keyring.keys:
             if key.id == fields["key_id"]:
                 return _sealer(key).open(base64.b64decode(fields["sealed"]), b"").decode()
-    except (BrokenSeal, KeyError, TypeError, ValueError):
+    except BrokenSeal, KeyError, TypeError, ValueError:
         raise ValueError("it is damaged") from None
     raise WrongKey(f"it needs key {fields['key_id']}, which {keyring.origin} lacks")
 

@@ -72,7 +72,7 @@ class Sealer:
         whole = sealed if len(sealed) < _COPIED_BYTES_MAX else memoryview(sealed)
         try:
             return cipher.decrypt(sealed[_NONCE_AT:_HEADER_BYTES], whole[_HEADER_BYTES:], context)
-        except (InvalidTag, ValueError):  # The latter means that the nonce is cut off.
+        except InvalidTag, ValueError:  # The latter means that the nonce is cut off.
             raise BrokenSeal("it fails authentication") from None
 
     def _renew(self) -> None:

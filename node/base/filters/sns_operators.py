@@ -12,14 +12,12 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 import orjson
 
 from node.base.filters.sns_fields import Values, rounded
 from node.base.work.steps import Steps
-
-T = TypeVar("T")
 
 TOO_COMPLEX = "FilterPolicy: Filter policy is too complex"
 _STRING_OPERATORS = ("prefix", "suffix", "equals-ignore-case", "wildcard")
@@ -150,7 +148,7 @@ def parse_operators(array: list[Any]) -> tuple[Operator, ...]:
     return (_Exact(_scalars(plain)), *operators) if plain else tuple(operators)
 
 
-def _any(test: Callable[[T], bool], items: Iterable[T]) -> Steps[bool]:
+def _any[T](test: Callable[[T], bool], items: Iterable[T]) -> Steps[bool]:
     rest = iter(items)
     while some := list(islice(rest, _TESTS_PER_STEP)):
         is_found = any(map(test, some))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from operator import methodcaller
 
-from node.base.filters.wildcards import K, PatternTrie, V
+from node.base.filters.wildcards import PatternTrie
 from node.base.records.ingest import SUBJECT_BYTES_MAX
 from node.base.work.steps import Steps, completed
 
@@ -99,7 +99,7 @@ def _hides_dollar(topic_filter: str, other: str) -> bool:
     return other.startswith("$") and topic_filter.startswith(("+", "#"))
 
 
-class FilterTrie(PatternTrie[K, V]):
+class FilterTrie[K, V](PatternTrie[K, V]):
     """Stores values under valid topic filters."""
 
     __slots__ = ()

@@ -11,13 +11,9 @@ matching, because MQTT allows `#` only at the end, and so needs no set of visite
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Generic, TypeVar
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 
-class TrieNode(Generic[K, V]):
+class TrieNode[K, V]:
     """Represents a prefix of patterns. `values` belong to the patterns that end here."""
 
     __slots__ = ("children", "is_hash", "values")
@@ -28,10 +24,10 @@ class TrieNode(Generic[K, V]):
         self.values: dict[K, V] = {}
 
 
-NodeSet = dict[TrieNode[K, V], None]  # A dict keeps the order deterministic.
+type NodeSet[K, V] = dict[TrieNode[K, V], None]  # A dict keeps the order deterministic.
 
 
-class PatternTrie(Generic[K, V]):
+class PatternTrie[K, V]:
     """Stores values under patterns. A key distinguishes the values of equivalent patterns.
 
     `split` divides a pattern into the words that form its path.
@@ -75,7 +71,7 @@ class PatternTrie(Generic[K, V]):
         return True
 
 
-class WildcardTrie(PatternTrie[K, V]):
+class WildcardTrie[K, V](PatternTrie[K, V]):
     """Stores values under dotted patterns.
 
     To match a name, call `start` and then `advance` for each word; the resulting nodes hold the
@@ -91,7 +87,7 @@ class WildcardTrie(PatternTrie[K, V]):
         return {self.root: None} if hash_node is None else {self.root: None, hash_node: None}
 
 
-def advance(nodes: NodeSet[K, V], word: str) -> NodeSet[K, V]:
+def advance[K, V](nodes: NodeSet[K, V], word: str) -> NodeSet[K, V]:
     """Returns the nodes that match after one more word, including any `#` that follows them."""
     reached: NodeSet[K, V] = {}
     for node in nodes:

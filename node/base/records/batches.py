@@ -12,7 +12,6 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
 
 from google.protobuf.message import DecodeError
 
@@ -30,8 +29,6 @@ RECORD_OVERHEAD_BYTES = 16
 SPLIT_RECORDS_MAX = 10_000
 _STEP_RECORDS = 256
 _BATCH_OVERHEAD_BYTES = 64  # This bounds a batch's own fields, apart from the producer's state.
-
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -280,7 +277,7 @@ def select_records(opened: wire.OpaqueRecordBatch, indexes: Sequence[int]) -> by
     return selected.SerializeToString()
 
 
-def _at(column: Sequence[_T], indexes: Sequence[int]) -> Sequence[_T]:
+def _at[T](column: Sequence[T], indexes: Sequence[int]) -> Sequence[T]:
     if isinstance(indexes, range):
         return column[indexes.start : indexes.stop : indexes.step]
     return [column[index] for index in indexes]

@@ -16,7 +16,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TypeVar
 
 import zstandard
 from google.protobuf.message import DecodeError, Message
@@ -108,9 +107,6 @@ _ORDINARY_FIELDS = frozenset(
     for name in ("key", "value", "timestamp_ms", "headers", "subject", "protocol_data")
 )
 
-
-T = TypeVar("T")
-M = TypeVar("M", bound=Message)
 
 # Returns the opaque view. It is parsed on demand, because usually only its length is needed, and
 # two parsed copies of a large batch alive at once make malloc return memory and fetch it again.
@@ -326,7 +322,7 @@ def _counted_chunks(text: bytes | memoryview, record_count: int) -> Steps[list[C
     return chunks
 
 
-def _walking(steps: Steps[T]) -> Steps[T]:
+def _walking[T](steps: Steps[T]) -> Steps[T]:
     """Runs steps that scan encoded fields, and turns their DecodeError into BatchRefused."""
     try:
         return (yield from steps)
@@ -504,7 +500,7 @@ def check_layout(batch: wire.MergedRecordBatch | wire.OpaqueRecordBatch) -> None
         raise _malformed("offset_deltas are set by nodes only")
 
 
-def parse(kind: type[M], data: bytes | memoryview) -> M:
+def parse[M: Message](kind: type[M], data: bytes | memoryview) -> M:
     """Raises BatchRefused."""
     try:
         return kind.FromString(data)  # type: ignore[arg-type] # its stub knows no other buffers

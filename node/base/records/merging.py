@@ -9,15 +9,12 @@ from __future__ import annotations
 import heapq
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import AsyncExitStack, aclosing
-from typing import TypeVar
-
-T = TypeVar("T")
 
 Rank = tuple[int, ...]
-Ranked = AsyncGenerator[tuple[Rank, T], None]
+type Ranked[T] = AsyncGenerator[tuple[Rank, T]]
 
 
-async def merged(sources: Iterable[tuple[Rank, Ranked[T]]]) -> Ranked[T]:
+async def merged[T](sources: Iterable[tuple[Rank, Ranked[T]]]) -> Ranked[T]:
     """Yields the items of all sources by rank, and closes the sources when it is closed.
 
     Each source yields ascending ranks, and comes with a lower bound of its first one. It is asked

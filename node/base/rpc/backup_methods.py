@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from node.v1 import backup_pb2 as pb
-from quorumq.channel import Kind, M, Method, N, method
+from quorumq.channel import Kind, Method, WireMessage, method
 
 
-def unary_method(
+def unary_method[M: WireMessage, N: WireMessage](
     request: type[M], response: type[N], service: str = "BackupService"
 ) -> Method[M, N]:
     """Declares a repeatable call that is named after its request."""

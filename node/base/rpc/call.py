@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from quorumq.channel import CallFailed, Method
 
@@ -27,9 +27,8 @@ ROUNDED_S_MAX = 1.0
 HOLD_S = 10.0  # without a deadline
 
 
-R = TypeVar("R")
 # Sends one response of a stream, and blocks while the receiver is behind.
-Send = Callable[[R], Awaitable[None]]
+type Send[R] = Callable[[R], Awaitable[None]]
 StatusOf = Callable[[Exception], CallFailed]
 
 

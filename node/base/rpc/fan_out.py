@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from typing import TypeVar
 
 from cluster.tasks import TaskGroup
 from node.base.rpc.errors import RequestRefused
 
-T = TypeVar("T")
-R = TypeVar("R")
-
 AT_ONCE_MAX = 32
 
 
-async def ask_all(
+async def ask_all[T, R](
     items: Sequence[T],
     ask: Callable[[T], Awaitable[R]],
     *,
@@ -43,7 +39,7 @@ async def ask_all(
     return [answer for answer in answers if answer is not None]
 
 
-async def ask_each(items: Sequence[T], ask: Callable[[T], Awaitable[R]]) -> list[R]:
+async def ask_each[T, R](items: Sequence[T], ask: Callable[[T], Awaitable[R]]) -> list[R]:
     """Works like `ask_all`, but raises the first refusal once all items have been asked."""
     answers: list[R] = []
     for answer in await ask_all(items, ask):
@@ -53,7 +49,7 @@ async def ask_each(items: Sequence[T], ask: Callable[[T], Awaitable[R]]) -> list
     return answers
 
 
-async def for_each(
+async def for_each[T](
     items: Iterable[T], work: Callable[[T], Awaitable[object]], at_once: int
 ) -> None:
     """Works on a bounded number of items at a time, and stops at the first failure."""

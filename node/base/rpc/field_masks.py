@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from google.protobuf.field_mask_pb2 import FieldMask
 from google.protobuf.message import Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 from node.base.rpc.errors import RequestRefused, bad_request
-
-M = TypeVar("M", bound=Message)
 
 
 def refuse_unknown_fields(message: Message, field: str) -> None:
@@ -21,7 +17,7 @@ def refuse_unknown_fields(message: Message, field: str) -> None:
         raise RequestRefused("FEATURE_NOT_ENABLED", text, feature=f"{field}.{number}")
 
 
-def merged(old: M, new: M, mask: FieldMask | None) -> M:
+def merged[M: Message](old: M, new: M, mask: FieldMask | None) -> M:
     """Returns `old` with the masked fields of `new`. A masked field that `new` lacks is cleared.
 
     Without a mask, the fields that are present in `new` apply. Raises BAD_REQUEST for an unknown
@@ -41,7 +37,7 @@ def merged(old: M, new: M, mask: FieldMask | None) -> M:
     return result
 
 
-def refuse_others(what: str, *, asked: M, there: M) -> None:
+def refuse_others[M: Message](what: str, *, asked: M, there: M) -> None:
     """Raises RequestRefused ALREADY_EXISTS, which names the settings, unless all are the same."""
     wrong = [
         (f"config.{field.name}", f"is {_shown(there, field.name)}, not {_shown(asked, field.name)}")

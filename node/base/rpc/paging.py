@@ -8,11 +8,8 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from node.base.rpc.errors import bad_request
-
-T = TypeVar("T")
 
 PAGE_SIZE = 100
 PAGE_SIZE_MAX = 1_000
@@ -47,7 +44,7 @@ def token_of(key: str) -> str:
     return base64.urlsafe_b64encode(_VERSION + b":" + key.encode()).decode()
 
 
-def page(
+def page[T](
     items: Sequence[T], key: Callable[[T], str], *, size: int, token: str
 ) -> tuple[list[T], str]:
     """Takes items sorted by key, and returns one page and the token of the next."""

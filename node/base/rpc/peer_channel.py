@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import aclosing, suppress
-from typing import Any, Generic, Self
+from typing import Any, Self
 
 import grpc
 from google.protobuf.message import DecodeError
@@ -28,7 +28,7 @@ from cluster.multiplexer import WINDOW_BYTES, SharedStream
 from cluster.pump import Wait
 from cluster.transport import TcpTransport
 from node.base.rpc.call import Handler, StatusOf
-from quorumq.channel import CallFailed, Kind, Method, Q, R, ResponseStream
+from quorumq.channel import CallFailed, Kind, Method, ResponseStream
 
 NodeChannels = Callable[[int], "PeerChannel"]  # by node id
 
@@ -88,13 +88,13 @@ class PeerChannel:
         except TimeoutError:
             raise _failure(PeerError("TIMEOUT", f"{self.endpoint} does not answer")) from None
 
-    async def unary(self, method: Method[Q, R], request: Q, *, timeout_s: float) -> R:
+    async def unary[Q, R](self, method: Method[Q, R], request: Q, *, timeout_s: float) -> R:
         raise NotImplementedError("small requests between nodes are peers' calls")
 
-    def server_stream(self, method: Method[Q, R], request: Q) -> ResponseStream[R]:
+    def server_stream[Q, R](self, method: Method[Q, R], request: Q) -> ResponseStream[R]:
         return PeerStream(self, method, request)
 
-    def bidi_stream(self, method: Method[Q, R]) -> PeerStream[Q, R]:
+    def bidi_stream[Q, R](self, method: Method[Q, R]) -> PeerStream[Q, R]:
         return PeerStream(self, method, None)
 
     async def close(self) -> None:
@@ -102,7 +102,7 @@ class PeerChannel:
             stream.cancel()
 
 
-class PeerStream(Generic[Q, R]):
+class PeerStream[Q, R]:
     """Opens on first use, and allows one writer and one reader at a time."""
 
     def __init__(self, channel: PeerChannel, method: Method[Q, R], request: Q | None) -> None:

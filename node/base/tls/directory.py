@@ -97,7 +97,7 @@ class TlsDirectory:
         certificates = read_certificates(self.ca_file)
         try:
             key = serialization.load_pem_private_key(read_file(self.ca_key_file), password=None)
-        except (ValueError, TypeError, UnsupportedAlgorithm):
+        except ValueError, TypeError, UnsupportedAlgorithm:
             key = None
         if not isinstance(key, ec.EllipticCurvePrivateKey):
             raise TlsFileError(f"{self.ca_key_file} is not an unencrypted ECDSA key in PEM format")

@@ -112,7 +112,7 @@ def _trusting(field: str, pem: str) -> ssl.SSLContext:
             context.load_verify_locations(cadata=pem.encode("ascii", "ignore").decode())
         else:
             context.load_default_certs()
-    except (ssl.SSLError, ValueError):
+    except ssl.SSLError, ValueError:
         raise bad_request(field, "does not hold certificates in PEM format") from None
     return context
 

@@ -161,7 +161,7 @@ class TlsTerminator:
         def is_trusted(der: bytes) -> bool:
             try:
                 certificate = x509.load_der_x509_certificate(der)
-            except (ValueError, x509.InvalidVersion):
+            except ValueError, x509.InvalidVersion:
                 return False
             return any(is_issued_by(certificate, ca) for ca in authorities)
 

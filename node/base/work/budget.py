@@ -6,12 +6,9 @@ import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVar
 
 from node.base.work import pace
 from node.base.work.steps import Steps, reporting
-
-T = TypeVar("T")
 
 ITERATION_NS = 10_000_000
 STAGE_NS = 5_000_000  # for each stage of a queue's update
@@ -49,7 +46,7 @@ class WorkBudget:
         running_ns = 0 if self._began_ns is None else pace.clock_ns() - self._began_ns
         return self.spent_ns + running_ns >= ITERATION_NS
 
-    def measure(self, work: Callable[[], T]) -> T:
+    def measure[T](self, work: Callable[[], T]) -> T:
         """Calls a function now, even if the budget is exhausted, and charges its time."""
         if self._began_ns is not None:
             return work()  # The outer call charges it.
@@ -93,13 +90,13 @@ class WorkBudget:
             self._spend(ITERATION_NS)  # A longer iteration would delay every other request.
             self.defer(partial(self.start, steps))
 
-    async def run(self, steps: Steps[T]) -> T:
+    async def run[T](self, steps: Steps[T]) -> T:
         """Returns the result of the work, which ends if the caller is cancelled."""
         result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self.start(reporting(steps, result))
         return await result
 
-    def quickly(self, steps: Steps[T]) -> T:
+    def quickly[T](self, steps: Steps[T]) -> T:
         """Returns the result of cheap work. Otherwise abandons it and raises NotQuick."""
         allowed_ns = _QUICK_WHEN_EXHAUSTED_NS if self.spent_ns >= ITERATION_NS else _QUICK_NS
         began_ns = pace.clock_ns()
@@ -153,7 +150,7 @@ class InputTurns(WorkBudget):
             if len(self._unfinished) == 1:  # Otherwise `_continue` is running or deferred already.
                 self._continue()
 
-    async def call(self, work: Callable[[], T]) -> T:
+    async def call[T](self, work: Callable[[], T]) -> T:
         """Calls a function as soon as the budget allows, and charges its time."""
 
         def steps() -> Steps[T]:

@@ -22,11 +22,8 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Iterable
-from typing import TypeVar
 
 from node.base.work.steps import Steps
-
-T = TypeVar("T")
 
 # A publish takes about ten iterations of the event loop, and waits for one such slice in each.
 SLICE_NS = 2_000_000
@@ -62,7 +59,7 @@ async def pause_if_due(pause_s: float = 0, owner: object = None) -> None:
         _is_due(owner)  # This begins the next slice.
 
 
-async def in_turns(steps: Steps[T], pause_s: float = 0) -> T:
+async def in_turns[T](steps: Steps[T], pause_s: float = 0) -> T:
     """Runs all steps, and pauses between them when due. The first step runs at once."""
     _is_due()  # The first step belongs to the slice.
     try:
@@ -74,7 +71,7 @@ async def in_turns(steps: Steps[T], pause_s: float = 0) -> T:
         return result
 
 
-class paced(AsyncIterator[T]):
+class paced[T](AsyncIterator[T]):
     """Iterates over items, and pauses between them when due. A single item costs no slice."""
 
     def __init__(self, items: Iterable[T]) -> None:

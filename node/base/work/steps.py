@@ -10,18 +10,14 @@ from __future__ import annotations
 import asyncio
 import codecs
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from typing import TypeVar, cast
+from typing import cast
 
-T = TypeVar("T")
-R = TypeVar("R")
-S = TypeVar("S", bound=Sequence[object])
-
-Steps = Generator[None, None, T]
+type Steps[T] = Generator[None, None, T]
 
 STEP_BYTES = 64 << 10  # Any pass over this many bytes takes a few milliseconds at most.
 
 
-def completed(steps: Steps[T]) -> T:
+def completed[T](steps: Steps[T]) -> T:
     """Runs all steps at once, for a caller that knows them to be cheap."""
     try:
         while True:
@@ -31,7 +27,7 @@ def completed(steps: Steps[T]) -> T:
         return result
 
 
-def reporting(steps: Steps[T], result: asyncio.Future[T]) -> Steps[None]:
+def reporting[T](steps: Steps[T], result: asyncio.Future[T]) -> Steps[None]:
     """Passes the outcome of the steps to a future, and ends early if that is cancelled."""
     try:
         while not result.cancelled():
@@ -49,7 +45,7 @@ def pass_over(size: int) -> Steps[None]:
         yield
 
 
-def mapped(function: Callable[[T], R], items: Iterable[T]) -> Steps[list[R]]:
+def mapped[T, R](function: Callable[[T], R], items: Iterable[T]) -> Steps[list[R]]:
     """Maps a function over the items, in one step each."""
     results = list[R]()
     for item in items:
@@ -59,7 +55,7 @@ def mapped(function: Callable[[T], R], items: Iterable[T]) -> Steps[list[R]]:
     return results
 
 
-def slices(items: S, size: int = STEP_BYTES) -> Iterator[S]:
+def slices[S: Sequence[object]](items: S, size: int = STEP_BYTES) -> Iterator[S]:
     return (cast("S", items[at : at + size]) for at in range(0, len(items), size))
 
 

@@ -216,7 +216,7 @@ def _row(info: pb.ConnectionInfo) -> dict[str, Any]:
 
 
 def _consumer_row(consumer: pb.ConsumerInfo) -> dict[str, Any]:
-    row = _row(consumer.connection) | {"held_messages": None} | as_dict(consumer)
+    row: dict[str, Any] = _row(consumer.connection) | {"held_messages": None} | as_dict(consumer)
     native = shown_name(": ".join(filter(None, (consumer.topic, consumer.subscription))))
     queue = (
         consumer.queue

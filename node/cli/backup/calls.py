@@ -15,7 +15,7 @@ from node.store.metadata import kinds
 from node.v1 import backup_pb2 as pb
 from node.v1.catalog_pb2 import Topic
 from quorumq import Client
-from quorumq.channel import Method, Q, R
+from quorumq.channel import Method
 
 # The catalog is read one table at a time, in this order. Rows refer only to earlier tables.
 TABLES = tuple(kinds.BY_TABLE)
@@ -62,7 +62,7 @@ class BackupCalls:
     def __init__(self, client: Client) -> None:
         self._admin = client.admin
 
-    async def call(self, method: Method[Q, R], request: Q) -> R:
+    async def call[Q, R](self, method: Method[Q, R], request: Q) -> R:
         # The service is internal, so the library has no public way to call it.
         return await self._admin._call(method, request)
 

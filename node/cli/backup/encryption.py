@@ -185,7 +185,7 @@ def _read_key(store: BackupStore, keyring: Keyring) -> Key | None:
             refusal = BackupFailed("FEATURE_NOT_ENABLED", text)
         except WrongKey as error:  # The other copy differs after an interrupted rotation.
             refusal = error
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             continue  # This copy is missing or damaged.
     if len(keys) == 1:
         return keys.pop()

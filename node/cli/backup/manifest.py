@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError
 
 from node.cli.backup.errors import BackupDamaged, BackupFailed
 from node.store.objects.store import WholeFileStore
-from quorumq.channel import M
+from quorumq.channel import WireMessage
 
 BackupStore = WholeFileStore
 
@@ -165,7 +165,9 @@ def read_checked(store: FileSource, name: str) -> bytes:
     return data
 
 
-def read_message(store: FileSource, name: str, message_type: type[M], complaint: str) -> M:
+def read_message[M: WireMessage](
+    store: FileSource, name: str, message_type: type[M], complaint: str
+) -> M:
     """Parses a chunk or blob. Raises BackupDamaged, with `complaint` if it cannot be parsed."""
     try:
         return message_type.FromString(read_checked(store, name))

@@ -15,7 +15,7 @@ import hashlib
 from array import array
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
 
@@ -34,7 +34,7 @@ from node.cli.backup.translation import TransactionKey, Translation
 from node.store.metadata.objects.model import QUEUE_KIND
 from node.v1 import backup_pb2 as pb
 from node.v1.catalog_pb2 import NamedProducer, Subscription, Topic
-from quorumq.channel import Method, Q, R
+from quorumq.channel import Method
 
 # Every node applies a request's catalog command in one step, so a request must be small.
 REQUEST_TOPICS = 64
@@ -45,8 +45,6 @@ _PAGE_BATCHES = 1_000
 _PAGE_ROWS = 200
 _STALLS_MAX = 100  # How often a request is sent while the leader stores only a part of it.
 _NAMED_SHARED_MAX = 100
-
-Row = TypeVar("Row", bound=Message)
 
 
 @dataclass(slots=True)
@@ -225,7 +223,9 @@ class Upload:
     async def _send(self, request: pb.ImportPartitionRequest) -> pb.ImportPartitionResponse:
         return await self.calls.call(methods.IMPORT_PARTITION, request)
 
-    async def _repeat(self, method: Method[Q, R], request: Q, is_done: Callable[[R], bool]) -> None:
+    async def _repeat[Q, R](
+        self, method: Method[Q, R], request: Q, is_done: Callable[[R], bool]
+    ) -> None:
         """Repeats a request while a busy or deposed leader stores only a part of it."""
         for stalls in range(_STALLS_MAX):
             if is_done(await self.calls.call(method, request)):
@@ -268,7 +268,7 @@ def _translate(instance: pb.BackupInstance, translation: Translation) -> None:
     instance.state = translation.translate_state(machine)
 
 
-def pages(rows: Sequence[Row], count_max: int = _PAGE_ROWS) -> Iterator[list[Row]]:
+def pages[Row: Message](rows: Sequence[Row], count_max: int = _PAGE_ROWS) -> Iterator[list[Row]]:
     """Yields lists of at most `count_max` rows and _REQUEST_BYTES, or of one larger row."""
     rest = list(rows)
     while count := batch_length((row.ByteSize() for row in rest), count_max, _REQUEST_BYTES):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 from google.protobuf.message import Message
@@ -11,10 +11,8 @@ from google.protobuf.message import Message
 from node.base.config.field_values import field_value
 from node.cli.framework.session import pairs_option, parse_pairs
 
-F = TypeVar("F", bound=Callable[..., Any])
 
-
-def config_option(config: type[Message]) -> Callable[[F], F]:
+def config_option[F: Callable[..., Any]](config: type[Message]) -> Callable[[F], F]:
     names = ", ".join(field.name for field in config.DESCRIPTOR.fields)
     return pairs_option(
         "--config", "more", help=f"Set a setting by name. Can be repeated. Settings: {names}."

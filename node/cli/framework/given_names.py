@@ -16,7 +16,7 @@ import re
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -26,8 +26,6 @@ from node.cli.framework.output import FIND_HASHED_NAME
 from node.cli.framework.session import run
 from node.store.metadata.topics.model import INTERNAL_TOPICS, is_short_name
 from quorumq import Client, QuorumqError
-
-T = TypeVar("T")
 
 _HASHED_NAMES_MAX = 10_000
 
@@ -406,7 +404,7 @@ def _is_loop_running() -> bool:
     return True
 
 
-def _look_up(ask: Callable[[Client], Awaitable[T]]) -> T | None:
+def _look_up[T](ask: Callable[[Client], Awaitable[T]]) -> T | None:
     """Raises CommandFailed if it cannot connect. The command itself reports any other trouble."""
 
     async def work(client: Client) -> T | None:

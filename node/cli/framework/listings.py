@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 import click
 
 from node.cli.framework import failures, numbers
-
-T = TypeVar("T")
 
 contains_option = click.option(
     "--contains", default="", help="List only names that contain this text, ignoring case."
@@ -18,7 +14,7 @@ limit_option = numbers.limit_option(
 )
 
 
-def limited(found: list[T], limit: int, flag: str = "--limit") -> list[T]:
+def limited[T](found: list[T], limit: int, flag: str = "--limit") -> list[T]:
     """Takes the result of a listing whose limit was one higher."""
     if len(found) > limit:
         failures.warn(f"only the first {limit:,} are listed: narrow the list, or raise {flag}")

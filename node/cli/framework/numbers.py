@@ -6,14 +6,12 @@ import math
 import re
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
 from node.base.config.values import ValueRefused, parse_bytes, parse_duration_ms
 from node.base.field_text import is_unlimited
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 _PLAIN_NUMBER = re.compile(r"\s*\+?\d+(_\d+)*\s*")  # as `int` accepts it
 
@@ -103,7 +101,7 @@ class ByteRate(ByteSize):
         return super().convert(str(value).removesuffix("/s"), param, ctx)
 
 
-def limit_option(
+def limit_option[F: Callable[..., Any]](
     flag: str, *, default: int, help: str, most: int | None = None
 ) -> Callable[[F], F]:
     """Returns an option for a positive number, whose default appears in the help."""

@@ -12,7 +12,7 @@ import re
 import sys
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from math import isfinite
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import click
 from google.protobuf.message import Message
@@ -25,9 +25,6 @@ from node.cli.framework.quantities import shown_time as shown_time
 from quorumq.consumed import ConsumedRecord
 from quorumq.records import Header, Record
 from quorumq.v1 import records_pb2
-
-T = TypeVar("T")
-M = TypeVar("M", bound=Message)
 
 # The key, in the `meta` of the command's context, of a function that looks up hashed names.
 FIND_HASHED_NAME = "quorumq.find_hashed_name"
@@ -148,7 +145,7 @@ class Output:
     def __init__(self, form: str) -> None:
         self.form = form
 
-    def messages(
+    def messages[M: Message](
         self,
         messages: Iterable[M],
         columns: Sequence[tuple[str, str]],
@@ -207,7 +204,7 @@ class Output:
         print(_FOR_PEOPLE.encode(_for_json(document)))
 
 
-class ItemPrinter(Generic[T]):
+class ItemPrinter[T]:
     """Prints items as they arrive. With `json`, all of them form one array."""
 
     def __init__(self, form: str, line: Callable[[T], bytes]) -> None:

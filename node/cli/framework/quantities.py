@@ -38,6 +38,6 @@ def shown_time(ms: int) -> str:
         return "-"
     try:
         moment = datetime.fromtimestamp(ms / 1000).astimezone()
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return str(ms)
     return moment.isoformat(sep=" ", timespec="milliseconds")

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 import uvloop
@@ -20,8 +20,6 @@ from node.cli.framework.target import ClusterTarget, resolve, with_flags
 from quorumq import Client
 from quorumq.errors import ACCESS_ERRORS, FeatureNotEnabled, QuorumqError, TlsMismatch, Unavailable
 from quorumq.loop_thread import report_error
-
-T = TypeVar("T")
 
 _CONNECT_TIMEOUT_S = 10.0
 _TARGET = "quorumq.target"
@@ -48,7 +46,7 @@ def current_target() -> ClusterTarget:
     return target
 
 
-def run(
+def run[T](
     work: Callable[[Client], Awaitable[T]],
     *,
     changes: bool = False,
@@ -92,12 +90,12 @@ def run(
         raise failures.CommandFailed("USAGE", with_flags(str(error))) from error
 
 
-def change(work: Callable[[Client], Awaitable[T]]) -> T:
+def change[T](work: Callable[[Client], Awaitable[T]]) -> T:
     """Runs work that modifies the cluster."""
     return run(work, changes=True)
 
 
-def query_if_supported(query: Callable[[Client], Awaitable[T]]) -> T | None:
+def query_if_supported[T](query: Callable[[Client], Awaitable[T]]) -> T | None:
     """Returns None if the node is of a release that lacks the call."""
 
     async def work(client: Client) -> T | None:

@@ -25,7 +25,7 @@ def parse_typed_pairs(pairs: tuple[str, ...], *, option: str) -> list[Header]:
             continue
         try:
             value = json.loads(text)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             value = []
         if isinstance(value, list | dict):
             problem = f"{text!r} is not a number, true, false, null or a quoted string"

@@ -142,7 +142,7 @@ def redrive_in_parts(request: pb.RedriveRequest) -> None:
 
 def _sources(
     client: Client, topic: str, keepers: Sequence[str], search: Search
-) -> list[AsyncGenerator[_Letter, None]]:
+) -> list[AsyncGenerator[_Letter]]:
     """Returns the matches of each queue that keeps dead letters, or else those of the topic."""
     kept = [_kept_by(client, topic, keeper, search) for keeper in keepers]
     return kept or [_in_topic(client, topic, search, with_settled=False)]
@@ -150,7 +150,7 @@ def _sources(
 
 async def _kept_by(
     client: Client, topic: str, keeper: str, search: Search
-) -> AsyncGenerator[_Letter, None]:
+) -> AsyncGenerator[_Letter]:
     records = client.admin.browse_records(topic, keeper, states=[pb.RECORD_STATE_DEAD_LETTERING])
     async for browsed in matching(client, topic, records, search):
         yield await kept_letter_dict(client, topic, keeper, browsed)
@@ -158,7 +158,7 @@ async def _kept_by(
 
 async def _in_topic(
     client: Client, topic: str, search: Search, *, with_settled: bool
-) -> AsyncGenerator[_Letter, None]:
+) -> AsyncGenerator[_Letter]:
     """Like `dlq list`, it includes settled letters if a partition cannot tell them apart."""
     unsettled = None if with_settled else await _unsettled(client, topic, search)
     await warn_of_transactions(client, topic)

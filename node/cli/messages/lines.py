@@ -122,7 +122,7 @@ def _check_encoding(ctx: click.Context, param: click.Parameter, name: str | None
     if name is not None:
         try:
             "a".encode(name)
-        except (LookupError, UnicodeError):
+        except LookupError, UnicodeError:
             raise click.BadParameter(f"{name!r} is not a known text encoding") from None
     return name
 

@@ -7,7 +7,7 @@ import json
 import os
 import re
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import click
 
@@ -22,7 +22,6 @@ from quorumq.v1.admin_pb2 import KEY_HASH_UNSPECIFIED, KeyHash
 _ESCAPE = re.compile(rb"\\(x[0-9A-Fa-f]{2}|u[0-9A-Fa-f]{4}|[0-3][0-7]{2}|[0tnrfv\\])")
 _RESERVED_HEADER_PREFIX = "quorumq-"
 
-T = TypeVar("T")
 
 # These describe the stored copy of a record, so the destination assigns new values.
 _ASSIGNED_FIELDS = ("topic", "offset", "append_time_ms", "delivery_count", "failed_attempts")
@@ -279,7 +278,7 @@ def _parse_object(line: bytes) -> dict[str, Any]:
     return fields
 
 
-def _pop(fields: dict[str, Any], name: str, kind: type[T]) -> T | None:
+def _pop[T](fields: dict[str, Any], name: str, kind: type[T]) -> T | None:
     value = fields.pop(name, None)
     if value is None:
         return None

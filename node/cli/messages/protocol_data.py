@@ -34,7 +34,7 @@ def is_consistent(record: pb.Record) -> bool:
                 return fits_its_form(record)
             case _:
                 return True
-    except (AmqpError, Amqp10Error, MalformedTable):
+    except AmqpError, Amqp10Error, MalformedTable:
         return True  # Nodes ignore such data.
     return sent.key == record.key and _compared(sent.headers) == _compared(record.headers)
 

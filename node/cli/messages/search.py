@@ -11,7 +11,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from functools import wraps
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -20,8 +20,6 @@ from node.cli.framework import failures, option
 from quorumq import ReadBatch, Record
 from quorumq.records import Header, encoded_header
 from quorumq.v1 import records_pb2
-
-R = TypeVar("R")
 
 SCAN_RECORDS = 100_000
 _QUEUE_RECORDS = 1_000_000  # It is higher, because the search of a queue cannot be continued.
@@ -51,7 +49,7 @@ def parse_offsets(
     return {int(partition): int(offset) for partition, offset in pairs}
 
 
-def search_options(command: Callable[..., R]) -> Callable[..., R]:
+def search_options[R](command: Callable[..., R]) -> Callable[..., R]:
     """Adds --filter and --scan-max to a command, which gets them as its argument `search`."""
 
     @click.option(

@@ -160,7 +160,7 @@ def create(name: str, url: str, pairs: tuple[str, ...], yes: bool, **given: Any)
     arguments["options"] = dict(parse_pairs(pairs, option="--option"))
 
     def call(**changed: bool | bytes) -> pb.CreateMirrorResponse:
-        values = arguments | changed
+        values: dict[str, Any] = arguments | changed
         with naming_flags():
             return run(
                 lambda client: client.mirrors.create_mirror(name, **values),
@@ -371,7 +371,7 @@ def delete(name: str, delete_topics: bool, wait: bool, wait_s: float, yes: bool)
         deleting = pb.Mirror(name=name, state=pb.MIRROR_STATE_DELETING)
         try:
             return await _watch(client, deleting, (deleting.state,), wait_s) if wait else None
-        except (Unauthenticated, PermissionDenied):
+        except Unauthenticated, PermissionDenied:
             if not deletes_logins:
                 raise
             failures.warn("your login or its rights were deleted with the mirror")

@@ -279,7 +279,7 @@ async def _seen_through(target: ClusterTarget, endpoint: str) -> pb.GetClusterRe
         async with target.connect(endpoint=endpoint, timeout_s=_OTHERS_TIMEOUT_MS / 1000) as client:
             client.admin.timeout_ms = _OTHERS_TIMEOUT_MS
             return await client.admin.get_cluster()
-    except (QuorumqError, ValueError):
+    except QuorumqError, ValueError:
         return None
 
 

@@ -72,7 +72,7 @@ def _parse_host(_context: click.Context, _option: click.Parameter, text: str) ->
         (family, *_, address), *_ = socket.getaddrinfo(name, 0, type=socket.SOCK_STREAM)
         with socket.socket(family) as probe:
             probe.bind(address)
-    except (ValueRefused, OSError, UnicodeError):
+    except ValueRefused, OSError, UnicodeError:
         raise click.BadParameter(f"{text!r} is not an address of this machine") from None
     return host
 

@@ -122,7 +122,7 @@ def resolve_layout(
         fields = json.loads(path.read_bytes())
         enabled = {name: bool(features.get(name) or fields.get(name)) for name in _FEATURES}
         saved = DevLayout(int(fields["nodes"]), int(fields["port"]), **enabled)
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except ValueError, KeyError, TypeError, AttributeError:
         raise _rejected(f'{path} is not of the form {{"nodes": 3, "port": 9400}}') from None
     for option, given, stored in (("--nodes", nodes, saved.nodes), ("--port", port, saved.port)):
         if given not in (None, stored):

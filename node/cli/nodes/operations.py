@@ -83,7 +83,7 @@ async def _print_progress(client: Client, operation: pb.Operation) -> None:
         try:
             if line := describe_catch_ups(await client.admin.get_cluster()):
                 print(line, file=sys.stderr)
-        except (Unavailable, ConnectionLost, RequestTimeout):
+        except Unavailable, ConnectionLost, RequestTimeout:
             continue  # `_updates` reports the outage.
         except QuorumqError:
             return  # The caller may lack the right to describe the cluster.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from node.base.field_text import enum_name
 from node.cli.framework import failures
@@ -12,8 +12,6 @@ from node.cli.framework.output import as_dict, shown, shown_field, table
 from node.cli.framework.session import current_output, current_settings, run
 from quorumq import Client, QuorumqError
 from quorumq.v1 import policies_pb2 as pb
-
-T = TypeVar("T")
 
 _TIMEOUT_S = 3.0
 
@@ -73,7 +71,7 @@ def _policy_names(response: pb.GetEffectiveSettingsResponse) -> dict[pb.SettingS
     }
 
 
-def describe_with_settings(
+def describe_with_settings[T](
     describe: Callable[[Client], Awaitable[T]], *, changes: bool = False, **resource: str
 ) -> tuple[T, EffectiveSettings]:
     """Runs `describe`, and then fetches the effective settings on the same connection.

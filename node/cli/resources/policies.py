@@ -6,7 +6,7 @@ import sys
 from collections.abc import Awaitable, Callable
 from contextlib import redirect_stdout
 from copy import deepcopy
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -26,8 +26,6 @@ from node.cli.resources.queues import limit_options
 from node.cli.resources.topics import retention_options
 from quorumq.policies import POLICY_MATCHINGS, POLICY_TARGETS
 from quorumq.v1 import policies_pb2 as pb
-
-R = TypeVar("R", pb.SetPolicyResponse, pb.DeletePolicyResponse)
 
 _COLUMNS = (
     ("namespace", "namespace"),
@@ -210,7 +208,9 @@ def delete(dry_run: bool, yes: bool, **named: Any) -> None:
     _conclude(response, current_output(), dry_run=dry_run)
 
 
-def _change(call: Callable[..., Awaitable[R]], *, dry_run: bool, yes: bool) -> R:
+def _change[R: (pb.SetPolicyResponse, pb.DeletePolicyResponse)](
+    call: Callable[..., Awaitable[R]], *, dry_run: bool, yes: bool
+) -> R:
     """Returns the result of a validation, after making the change unless it is a dry run."""
     checked = run(lambda client: call(client, validate_only=True))
     impact = checked.impact
@@ -228,7 +228,9 @@ def _change(call: Callable[..., Awaitable[R]], *, dry_run: bool, yes: bool) -> R
     return checked
 
 
-def _conclude(response: R, output: Output, *, dry_run: bool) -> None:
+def _conclude[R: (pb.SetPolicyResponse, pb.DeletePolicyResponse)](
+    response: R, output: Output, *, dry_run: bool
+) -> None:
     if output.form != "table":
         output.one({"dry_run": dry_run, **as_dict(response)})
         return

@@ -273,7 +273,7 @@ def list_queues(contains: str, limit: int, order: ListOrder | None, **scope: Any
 
     found = limited(run(work), limit)
     output = current_output()
-    rows = [as_dict(queue) | figures.of(queue.topic, queue.subscription) for queue in found]
+    rows = [{**as_dict(queue), **figures.of(queue.topic, queue.subscription)} for queue in found]
     if output.form == "table":
         for row, queue in zip(rows, found, strict=True):
             row.update(controls_field(queue.controls))

@@ -115,9 +115,9 @@ def deny(principal: str, actions: tuple[AclAction, ...], yes: bool, **given: Any
 def _add_entries(
     principal: str, actions: tuple[AclAction, ...], given: dict[str, Any], *, deny: bool
 ) -> None:
-    on = _resource(**given) | {"deny": deny}
+    on = _resource(**given)
     _warn_of_mistakes(given["topic"], given["mqtt_topic"])
-    added = change(lambda client: client.security.grant(principal, actions, **on))
+    added = change(lambda client: client.security.grant(principal, actions, deny=deny, **on))
     current_output().one({"added": added})
 
 
@@ -132,10 +132,10 @@ def revoke(
 
     Streams that depended on them end. Broader entries, such as one for the namespace, still apply.
     """
-    on = _resource(**given) | {"deny": deny}
+    on = _resource(**given)
     if given["cluster"] and "admin" in actions and not deny:
         confirm_lockout(yes, lambda caller: granting_principals(caller) == {principal})
-    removed = change(lambda client: client.security.revoke(principal, actions, **on))
+    removed = change(lambda client: client.security.revoke(principal, actions, deny=deny, **on))
     if removed < len(set(actions)):
         advice = "" if deny else ". Deny entries are removed only with --deny"
         failures.warn(

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import NamedTuple, TypeVar, cast
+from typing import NamedTuple, cast
 
 from node.api.broker import BrokerApi
 from node.api.context import RequestContext
@@ -29,8 +29,6 @@ from node.protocols.http.rabbitmq.call import refusal_of
 from node.protocols.http.rabbitmq.local_client import LocalClient
 from node.protocols.rabbitmq_json.items import InvalidDefinitions
 from quorumq import Client, QuorumqError
-
-T = TypeVar("T")
 
 _REQUEST_S_MAX = 300
 _REQUESTS_MAX = 2
@@ -116,7 +114,7 @@ class ConsoleDefinitions:
             return reports.report(problems=[f"{error.message}; {_REPEAT}"]) | {"is_applied": True}
         return await self._in_thread(partial(reports.described, outcome)) | {"is_applied": True}
 
-    async def _in_thread(self, work: Callable[[], T]) -> T:
+    async def _in_thread[T](self, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
 

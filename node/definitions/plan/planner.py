@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping, Se
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import partial
-from typing import Generic, Literal, NamedTuple, Protocol, TypeVar
+from typing import Literal, NamedTuple, Protocol
 
 from google.protobuf.message import Message
 
@@ -28,8 +28,6 @@ from node.base.work.steps import slices
 from node.definitions.plan.settings import IsSelected, merged_message
 from quorumq import errors
 from quorumq.v1.policies_pb2 import PolicyImpact
-
-T = TypeVar("T")
 
 # These concern one item. Any other error ends the run.
 REFUSALS = (
@@ -118,7 +116,7 @@ class Schedule:
     losing: set[Item] = field(default_factory=set)  # They have a part in an announced loss.
 
 
-class Kind(ABC, Generic[T]):
+class Kind[T](ABC):
     """Knows how one kind of definition is identified and changed. Raises Conflict or REFUSALS."""
 
     at_once = 8  # concurrent calls to the cluster
@@ -186,7 +184,7 @@ class Planner:
         """Whether nothing has been left out so far."""
         return not self.refusals and all(self.may_lose(item) for item, _ in self.losses)
 
-    async def converge(
+    async def converge[T](
         self, kind: Kind[T], current: Mapping[Hashable, T], wanted: Iterable[tuple[Item, T]]
     ) -> None:
         """Creates and updates definitions until they are as `wanted`. `current` has the existing
@@ -215,7 +213,7 @@ class Planner:
         if self.is_dry_run:
             self._sort_changes(earlier_count, [item for item, _, _ in pending.values()])
 
-    def limited(self, kind: Kind[T], item: Item, current: T | None, wanted: T) -> T:
+    def limited[T](self, kind: Kind[T], item: Item, current: T | None, wanted: T) -> T:
         """Returns what a definition is to become, given the settings that the run covers."""
         if current is None or self.selects is everything:
             return wanted
@@ -292,7 +290,7 @@ class Planner:
             self.refusals.append((item, reason))
         return reason is not None
 
-    async def _attempt_all(self, kind: Kind[T], batch: Sequence[tuple[Item, T, Change]]) -> None:
+    async def _attempt_all[T](self, kind: Kind[T], batch: Sequence[tuple[Item, T, Change]]) -> None:
         await pause_if_due()
         if len(batch) == 1:
             item, _, change = batch[0]

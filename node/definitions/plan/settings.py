@@ -6,11 +6,9 @@ A setting inside a nested message or mapping has a name such as `storage.retenti
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
-
-M = TypeVar("M", bound=Message)
 
 Settings = dict[str, Any]
 IsSelected = Callable[[str], bool]  # It takes the name of a setting.
@@ -23,7 +21,7 @@ def merged(current: Settings, wanted: Settings, is_selected: IsSelected) -> Sett
     return kept | {name: value for name, value in wanted.items() if is_selected(name)}
 
 
-def merged_message(current: M, wanted: M, is_selected: IsSelected) -> M:
+def merged_message[M: Message](current: M, wanted: M, is_selected: IsSelected) -> M:
     settings = merged(message_settings(current), message_settings(wanted), is_selected)
     parts: Settings = {
         field.name: {} for field, value in wanted.ListFields() if isinstance(value, Message)

@@ -207,7 +207,7 @@ def _joined_actions(entries: list[Document]) -> list[Document]:
     """Merges the ACL entries that differ only in their action."""
     joined: dict[str, Document] = {}
     for entry in entries:
-        common = entry | {"actions": []}
+        common: Document = entry | {"actions": []}
         merged = joined.setdefault(repr(common), common)  # A dict cannot be a key itself.
         merged["actions"] += entry["actions"]
     return list(joined.values())

@@ -39,7 +39,7 @@ def is_export(data: bytes) -> bool:
     """Tells RabbitMQ's format from quorumq's, by keys that only it has."""
     try:
         document = json.loads(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     if not isinstance(document, dict):
         return False

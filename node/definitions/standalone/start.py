@@ -82,7 +82,7 @@ def _stored_fingerprints(node: StandaloneNode) -> Fingerprints | None:
     try:
         text = standalone.read_fingerprints(node.folder)
         return Fingerprints.parse(text) if text else Fingerprints()
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return None
 
 

@@ -12,7 +12,6 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import TypeVar
 
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
@@ -36,8 +35,6 @@ from node.store.metadata.objects.group_records import (
 )
 from node.store.metadata.objects.model import GROUP_KIND, StoredObject
 from node.v1.groups_pb2 import GroupRecord
-
-M = TypeVar("M", bound=Machine)
 
 
 class HostedGroup:
@@ -110,14 +107,14 @@ class HostedGroup:
         """Returns whether the group has a subscription on the topic."""
         return self._has_subscription(self.group_type, topic)
 
-    def machine_of(self, machine_type: type[M], otherwise: GroupError) -> M:
+    def machine_of[M: Machine](self, machine_type: type[M], otherwise: GroupError) -> M:
         """Returns the machine, or raises GroupRefused if the group has another type."""
         if not isinstance(self.machine, machine_type):
             text = f"{self.name} is a {self.group_type.name.lower()} group"
             raise GroupRefused(otherwise, text)
         return self.machine
 
-    def machine_to_join(self, machine_type: type[M], now_ms: int) -> M:
+    def machine_to_join[M: Machine](self, machine_type: type[M], now_ms: int) -> M:
         """Returns a machine of the wanted type, valid until the next await, or raises GroupRefused.
 
         A new group takes any type. An empty group can change between classic and consumer, which

@@ -13,7 +13,6 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, closing, suppress
 from dataclasses import replace
-from typing import TypeVar
 
 from cluster.api import RandomSource
 from node.base.rpc.call import Deadline
@@ -51,8 +50,6 @@ from node.delivery.kafka_groups.terms import STEP_S, CoordinatorTerm
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.read_only import read_only_refusal
 from node.store.metadata.topics.model import SubscriptionKind
-
-T = TypeVar("T")
 
 # A partition without a leader delays a join by this much, and is then left out of the check.
 _PROBE_TIMEOUT_S = 1.0
@@ -284,12 +281,12 @@ def _check_join(request: GroupJoin) -> None:
         raise GroupRefused(GroupError.INVALID_REQUEST, text)
 
 
-def _resolve(future: asyncio.Future[T]) -> Callable[[T], None]:
+def _resolve[T](future: asyncio.Future[T]) -> Callable[[T], None]:
     """Returns a callback that sets the future's result, unless its waiter has been cancelled."""
     return lambda result: None if future.done() else future.set_result(result)
 
 
-async def _saved(group: HostedGroup, future: asyncio.Future[T | GroupRefused]) -> T:
+async def _saved[T](group: HostedGroup, future: asyncio.Future[T | GroupRefused]) -> T:
     """Waits for the machine's answer, and returns it once the group is saved."""
     result = await future
     if isinstance(result, GroupRefused):

@@ -32,7 +32,6 @@ from node.store.metadata.partition_router import PartitionOperation, PartitionRo
 from node.store.replica.local import LocalReplica
 from node.v1.group_rows_pb2 import GroupRow, GroupRows, GroupRowsChange, ReadGroupRows
 from node.v1.groups_pb2 import GroupRecord
-from quorumq.channel import Q
 
 _WRITE_TIMEOUT_S = 5.0
 _STEPS_PER_WRITE = 512  # Each `put` gives the writer two steps: its rows, and its wait for them.
@@ -163,7 +162,7 @@ class GroupRowStore:
         self.check()
         return page
 
-    async def _ask(
+    async def _ask[Q](
         self, operation: PartitionOperation[Q, GroupRows], request: Q, deadline: Deadline
     ) -> GroupRows:
         """Runs an operation at the shard's leader. A failure raises NOT_COORDINATOR."""

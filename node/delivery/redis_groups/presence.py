@@ -5,15 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from cluster.tasks import TaskGroup
 from node.base.background.timing import wait_at_most
 from node.base.rpc.errors import RequestRefused
 from node.partition.commands import SESSIONS_MAX
 from node.store.replica.named_readers import REPORT_EVERY_S
-
-G = TypeVar("G", bound=Hashable)
 
 # A pooled connection can outlive its worker, so a consumer that stops reading counts as gone.
 SILENT_S_MAX = 300.0
@@ -34,7 +32,7 @@ class _Readers:
         self.has_grown = asyncio.Event()
 
 
-class ConnectedConsumers(Generic[G]):
+class ConnectedConsumers[G: Hashable]:
     """Tracks the Redis consumers that have recently read through an open connection.
 
     A task for each group passes their names to `report`, periodically and when one is added. If

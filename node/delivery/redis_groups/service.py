@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
 from itertools import count
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from cachetools import FIFOCache
 from google.protobuf.message import Message
@@ -43,9 +43,6 @@ from node.store.metadata.partition_router import PartitionOperation, PartitionRo
 from node.store.metadata.topics.model import SubscriptionKind
 from node.v1 import pending_pb2 as pb
 from node.v1.entries_pb2 import EntryPage
-
-Q = TypeVar("Q", bound=Message)
-R = TypeVar("R", bound=Message)
 
 REPLY_BYTES_MAX = 32 << 20
 
@@ -328,7 +325,9 @@ class RedisGroupService:
             first.woken.set_result(queue)
         await asyncio.sleep(0)  # This lets the reader leave its queues.
 
-    def _ask(self, group: Group, operation: PartitionOperation[Q, R], request: Q) -> Awaitable[R]:
+    def _ask[Q: Message, R: Message](
+        self, group: Group, operation: PartitionOperation[Q, R], request: Q
+    ) -> Awaitable[R]:
         return self.router.ask(group.group_id, operation, request, Deadline(HOLD_S))
 
     async def _report_consumers(self, group: Group, names: Sequence[bytes]) -> None:

@@ -194,7 +194,7 @@ class StreamFeed:
                 reading.cancel()
                 await asyncio.wait([reading])
 
-    def _read(self, owned: Iterable[OwnedPartition]) -> AsyncGenerator[wire.ReadResponse, None]:
+    def _read(self, owned: Iterable[OwnedPartition]) -> AsyncGenerator[wire.ReadResponse]:
         read = pb.ReadRequest(
             topic=self.request.topic.name,
             topic_id=self.request.topic.topic_id,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
 
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.fan_out import AT_ONCE_MAX, ask_all
@@ -12,14 +11,12 @@ from node.store.metadata.partition_router import no_partition
 from node.store.metadata.topics.model import Topic
 from quorumq.v1.admin_pb2 import ListLeasesRequest, ListProducersRequest
 
-T = TypeVar("T")
-
 # Takes a group id and a page token, and returns the items and the next token of one partition.
 # These tokens are the id of the last item, in decimal.
-Ask = Callable[[int, str], Awaitable[tuple[Sequence[T], str]]]
+type Ask[T] = Callable[[int, str], Awaitable[tuple[Sequence[T], str]]]
 
 
-async def partition_page(
+async def partition_page[T](
     topic: Topic,
     request: ListLeasesRequest | ListProducersRequest,
     ask: Ask[T],

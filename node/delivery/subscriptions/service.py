@@ -47,7 +47,6 @@ from node.store.metadata.topics.delivery_controls import (
 )
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.store.replica.progress import progress_of
-from quorumq.channel import R
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.messaging_pb2 import (
     TIME_BY_APPENDED,
@@ -423,7 +422,7 @@ def _seek_queries(request: pb.SeekRequest, topic: Topic) -> list[pb.OffsetQuery]
     return [pb.OffsetQuery(partition=n, start=start) for n, start in starts.items()]
 
 
-def _moved(row: Subscription, answers: list[R | RequestRefused]) -> list[R]:
+def _moved[R](row: Subscription, answers: list[R | RequestRefused]) -> list[R]:
     """Returns the answers if all partitions were moved. Raises RequestRefused otherwise, with
     OUTCOME_UNKNOWN if some were or may have been."""
     moved = [answer for answer in answers if not isinstance(answer, RequestRefused)]

@@ -12,13 +12,13 @@ from typing import Protocol
 
 from node.base.rpc import backup_methods as methods
 from node.v1 import backup_pb2 as pb
-from quorumq.channel import Method, Q, R
+from quorumq.channel import Method
 
 
 class Caller(Protocol):
     """Sends requests to the cluster that is read."""
 
-    async def call(self, method: Method[Q, R], request: Q) -> R: ...
+    async def call[Q, R](self, method: Method[Q, R], request: Q) -> R: ...
 
 
 class CaptureOutdated(Exception):

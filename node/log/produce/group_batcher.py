@@ -86,7 +86,7 @@ class GroupBatcher:
     async def _store(self, host_id: int, batches: dict[PartitionBatcher, CopyBatch]) -> None:
         try:
             unstored = await self._send(host_id, batches)
-        except (RequestRefused, TimeoutError):
+        except RequestRefused, TimeoutError:
             for batcher in batches:
                 batcher.copies_unanswered()
             return

@@ -54,7 +54,7 @@ class GroupRequests:
         for attempt in count(1):
             try:
                 identity = unused.pop() if unused else await self._new_identity()
-            except (ControllerUnavailable, TimeoutError):
+            except ControllerUnavailable, TimeoutError:
                 break  # The batchers of the topics may still have identities.
             request.producer_id, request.sequence = identity
             sent_at = asyncio.get_running_loop().time()

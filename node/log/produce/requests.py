@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from node.base.records.batches import PartitionShare
 from node.base.records.ingest import (
@@ -28,8 +27,6 @@ from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica import codec
 from node.v1 import wire_pb2 as wire
-
-T = TypeVar("T")
 
 
 class RequestResolver:
@@ -79,7 +76,7 @@ class RequestResolver:
             raise refused_of(error) from error
         return is_large
 
-    async def _paced(self, steps: Steps[T]) -> T:
+    async def _paced[T](self, steps: Steps[T]) -> T:
         result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._pace(reporting(steps, result))
         try:

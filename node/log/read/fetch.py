@@ -423,7 +423,7 @@ class FetchService:
 
     def _follow(
         self, fetched: FetchedPartition, call: Call, *, until_offset: int | None
-    ) -> AsyncGenerator[wire.ReadResponse, None]:
+    ) -> AsyncGenerator[wire.ReadResponse]:
         assert fetched.topic is not None
         start = pb.StartPosition(offset=fetched.offset)
         wanted = pb.ReadPartition(
@@ -458,7 +458,7 @@ def _start_fetching(partitions: Sequence[FetchedPartition]) -> list[FetchedParti
                 fetched.fetcher = Fetcher()
                 miss.start()
             continue
-        except (CorruptEntry, CorruptRow):
+        except CorruptEntry, CorruptRow:
             pass  # Reading will repair it.
         cached.append(fetched)
     return cached

@@ -142,7 +142,7 @@ class LocalSource:
                 # The fixed cost keeps thousands of small batches from stalling the node.
                 room_bytes -= _ENVELOPE_BYTES
                 position = row_end
-        except (CorruptEntry, CorruptRow):
+        except CorruptEntry, CorruptRow:
             if position == begin:
                 raise
         # A replica that is being deleted has no rows, although its state machine reports records.

@@ -54,7 +54,7 @@ class ReadService:
 
     def read_forwarded(
         self, request: pb.ReadRequest, call: Call
-    ) -> AsyncGenerator[wire.ReadResponse, None]:
+    ) -> AsyncGenerator[wire.ReadResponse]:
         """Serves another node. Each partition that cannot be served here ends with NOT_LEADER."""
         return self.read(request, call, is_forwarded=True)
 
@@ -67,7 +67,7 @@ class ReadService:
         evict: Evict = asyncio.Task.cancel,
         is_forwarded: bool = False,
         heartbeat_s: float = HEARTBEAT_S,
-    ) -> AsyncGenerator[wire.ReadResponse, None]:
+    ) -> AsyncGenerator[wire.ReadResponse]:
         """Raises RequestRefused before anything is sent. Later errors end only their partition.
 
         A stalled reader (see BudgetShare) is ended by `drop`, or without one by `evict`, which

@@ -190,7 +190,7 @@ class ReadSession:
 
     async def responses(
         self, wanted: Sequence[pb.ReadPartition], heartbeat_s: float
-    ) -> AsyncGenerator[wire.ReadResponse, None]:
+    ) -> AsyncGenerator[wire.ReadResponse]:
         loop = asyncio.get_running_loop()
         if self._held is not None and not self._request.follow:
             wanted = await self._with_added(wanted)

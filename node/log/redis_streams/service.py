@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.empty_pb2 import Empty
 
@@ -37,9 +37,8 @@ from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import DeletedInDoubt, PartitionRouter
 from node.v1 import entries_pb2 as pb
 
-T = TypeVar("T")
 Outcomes = Sequence[IdOrFailure | RequestRefused]
-Reporter = Callable[[Outcomes], T]
+type Reporter[T] = Callable[[Outcomes], T]
 
 WAITING_BYTES_MAX = 32 << 20
 _ENTRY_BYTES = 300  # This is the memory of a waiting entry without its record.
@@ -56,7 +55,7 @@ class _WaitingBatch:
     # Each caller's future, its reporter, and the index at which its entries end in the batch.
     callers: list[tuple[asyncio.Future[Any], Reporter[Any], int]] = field(default_factory=list)
 
-    def expect(self, report: Reporter[T]) -> asyncio.Future[T]:
+    def expect[T](self, report: Reporter[T]) -> asyncio.Future[T]:
         """Returns the future for the entries that were added since the last call."""
         future = asyncio.get_running_loop().create_future()
         self.callers.append((future, report, len(self.batch)))
@@ -146,7 +145,7 @@ class RedisStreamService:
             except TimeoutError:
                 raise no_room("this node holds as many unanswered entries as it may") from None
 
-    def add(
+    def add[T](
         self, group_id: int, name: str, limits: BatchLimits, entry: NewEntry, report: Reporter[T]
     ) -> asyncio.Future[T]:
         """Queues a valid entry. The future gets what `report` makes of its outcome."""
@@ -157,7 +156,7 @@ class RedisStreamService:
         self._budget.add(len(entry.record) + _ENTRY_BYTES)
         return lane[-1].expect(report)
 
-    def add_plain(
+    def add_plain[T](
         self,
         group_id: int,
         name: str,

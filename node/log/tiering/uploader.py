@@ -246,7 +246,7 @@ class Uploader:
             may_commit = True
             try:
                 await retry(partial(self._propose, led, segment), Deadline(HOLD_S), on=Throttled)
-            except (RaftRefused, RequestRefused):
+            except RaftRefused, RequestRefused:
                 may_commit = False
                 raise
         finally:

@@ -304,7 +304,7 @@ class BackupExporter:
             yield self._captures.get(local, capture_id).records if capture_id else None
         except NotCached:
             raise
-        except (CorruptEntry, CorruptRow):
+        except CorruptEntry, CorruptRow:
             self._captures.release(local, capture_id)
             raise
 

@@ -37,7 +37,7 @@ from node.store.replica.shared_store import SharedStore
 from node.store.storage.disk_watch import DiskRoom
 from node.v1 import backup_pb2 as pb
 from node.v1 import command_pb2
-from quorumq.channel import M
+from quorumq.channel import WireMessage
 
 # A restore slows down while a group has more instances than this that its leader has yet to load.
 _BACKLOG_MAX = 256
@@ -178,7 +178,7 @@ def _check_batches(page: pb.BackupBatches) -> None:
         parsed(command_pb2.Columns, batch.columns, "batches")
 
 
-def parsed(message_type: type[M], data: bytes, field: str) -> M:
+def parsed[M: WireMessage](message_type: type[M], data: bytes, field: str) -> M:
     try:
         return message_type.FromString(data)
     except DecodeError as error:

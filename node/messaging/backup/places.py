@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from node.base.rpc.call import Call, Deadline
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter, no_partition, topic_deleted
 from node.store.replica.local import LocalReplica
 from node.v1 import backup_pb2 as pb
-from quorumq.channel import N, WireMessage
+from quorumq.channel import WireMessage
 
 
 class _PartitionRequest(WireMessage, Protocol):
@@ -18,10 +18,7 @@ class _PartitionRequest(WireMessage, Protocol):
     def place(self) -> pb.BackupPlace: ...
 
 
-P = TypeVar("P", bound=_PartitionRequest)
-
-
-def routed(
+def routed[P: _PartitionRequest, N: WireMessage](
     router: PartitionRouter,
     access: CatalogAccess,
     name: str,

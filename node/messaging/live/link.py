@@ -14,7 +14,6 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from cluster.api import Cluster, PeerError, PeerMethod
 from cluster.tasks import TaskGroup
@@ -41,12 +40,7 @@ class Parcel:
     is_ended: bool
 
 
-P = TypeVar("P", bound=Parcel)
-Q = TypeVar("Q")  # a request
-R = TypeVar("R")  # a response
-
-
-class OrderedLink(ABC, Generic[P, Q, R]):
+class OrderedLink[P: Parcel, Q, R](ABC):
     """Sends to one node, with one numbered request in flight. It repeats the request until it is
     answered, or until the subclass has ended all its parcels."""
 
@@ -167,7 +161,7 @@ class OrderedLink(ABC, Generic[P, Q, R]):
         self._attempt_ended.set()
 
 
-class LatestAnswers(Generic[R]):
+class LatestAnswers[R]:
     """Lets the receiver of links give a repeated request its first answer again."""
 
     def __init__(self) -> None:

@@ -34,7 +34,6 @@ from node.store.metadata.sweeps.model import WakeAll
 from node.store.replica.local import LocalReplica
 from node.store.storage.disk_watch import DiskRoom
 from node.v1.mirror_catalog_pb2 import StoredMirrorLabel
-from quorumq.channel import Q, R
 
 _TOPICS_PER_PAGE = 256
 OWN_STAMP = MirroredStamp(0, 0)  # for a command that does not come from the source's log
@@ -94,7 +93,7 @@ class MirrorContext:
         """Applies a command to the catalog. Raises RequestRefused."""
         await self.access.submit(lambda: command, Done, Deadline(HOLD_S))
 
-    async def ask(self, group_id: int, operation: PartitionOperation[Q, R], request: Q) -> R:
+    async def ask[Q, R](self, group_id: int, operation: PartitionOperation[Q, R], request: Q) -> R:
         """Runs an operation on the leader of a partition. Raises RequestRefused."""
         return await self.router.ask(group_id, operation, request, Deadline(HOLD_S))
 

@@ -101,7 +101,7 @@ class SourceDriver(Protocol):
         """Validates the configuration of a new mirror, and logs in to its source. Returns the
         source's cluster id if it is a quorumq cluster, or else an empty string."""
 
-    def plan(self, run: MirrorRun) -> AsyncGenerator[pb.MirrorPlanItem, None]:
+    def plan(self, run: MirrorRun) -> AsyncGenerator[pb.MirrorPlanItem]:
         """Yields what the mirror would copy and what it cannot. It changes nothing."""
 
     async def copy(self, run: MirrorRun) -> None:

@@ -220,7 +220,7 @@ class MirrorService:
         try:
             async with asyncio.timeout(deadline.left_s() / 2):
                 return await driver.estimate(run)
-        except (TimeoutError, SourceError):  # The change itself does not need the source.
+        except TimeoutError, SourceError:  # The change itself does not need the source.
             impact = PolicyImpact(may_delete_data=True, incomplete_resources=1)
             impact.warnings.append("the backlog at the source could not be counted")
             offer_consent(impact, {}, omits_resources=True)

@@ -200,7 +200,7 @@ class MqttPublisher(OrderedPublisher):
                 if topics
                 else []
             )
-        except (NotQuick, RequestRefused):
+        except NotQuick, RequestRefused:
             return None
         if rest is not None:
             return None
@@ -266,7 +266,7 @@ class MqttPublisher(OrderedPublisher):
         first: list[RoutedMessage],
         variants: Iterator[RoutedMessage],
         rest: Audience | None,
-    ) -> AsyncGenerator[list[RoutedMessage], None]:
+    ) -> AsyncGenerator[list[RoutedMessage]]:
         """Yields `first`, and then the other copies in parts of limited size."""
         yield first
         while True:

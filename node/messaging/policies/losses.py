@@ -174,7 +174,7 @@ async def _completes(steps: Steps[None]) -> bool:
                 return False
             await pace.pause_if_due()
             began_ns = pace.clock_ns()
-    except (CorruptRow, CorruptEntry):  # They are offloaded, or have just been consumed.
+    except CorruptRow, CorruptEntry:  # They are offloaded, or have just been consumed.
         return False
     return True
 

@@ -118,7 +118,7 @@ async def _count_compacted(
     try:
         async with asyncio.timeout(COMPACTION_S_MAX):
             await CompactionPass(store, note, end=end, expired_until_ms=expired_until_ms).run()
-    except (TimeoutError, CorruptRow, CorruptEntry, BatchRefused):  # Records may be offloaded.
+    except TimeoutError, CorruptRow, CorruptEntry, BatchRefused:  # Records may be offloaded.
         return store.machine.count_records(first, end), False
     return sum(bits.bit_count() for bits in bits_by_base.values()), True
 

@@ -27,7 +27,7 @@ import math
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 from google.protobuf.empty_pb2 import Empty
 
@@ -41,9 +41,6 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
 from node.v1.routing_pb2 import RoutingLeaseRequest, RoutingLeaseReturn, TopologyVersion
-
-Q = TypeVar("Q")
-R = TypeVar("R")
 
 # All nodes must agree on this.
 LEASE_S = 3.0
@@ -193,7 +190,7 @@ class TopologyBarrier:
         self._valid_until = asked_at + LEASE_S
         self.is_cut_off = False
 
-    async def _ask_leader(self, method: PeerMethod[Q, R], request: Q, wait_s: float) -> R:
+    async def _ask_leader[Q, R](self, method: PeerMethod[Q, R], request: Q, wait_s: float) -> R:
         leadership = self._cluster.leader_of(CONTROLLER_GROUP_ID)
         if leadership is None:
             raise PeerError("NO_LEADER", "the controller has no leader")

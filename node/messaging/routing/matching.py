@@ -12,7 +12,6 @@ from __future__ import annotations
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from typing import TypeVar
 
 from node.base.filters.sns_policy import FilteredMessage
 from node.base.filters.wildcards import NodeSet, WildcardTrie, advance, words_of
@@ -22,7 +21,6 @@ from node.messaging.routing.hashing import HashMatcher
 from node.messaging.routing.sns.model import Subscription, is_subscription
 from node.store.metadata.routing.model import StoredBinding
 
-K = TypeVar("K", bound=Hashable)
 _Bindings = dict[int, StoredBinding]  # by number
 
 BINDINGS_PER_STEP = 200
@@ -200,7 +198,7 @@ class ExchangeIndex:
         return self._matcher
 
 
-def _remove(groups: dict[K, _Bindings], key: K, binding: StoredBinding) -> None:
+def _remove[K: Hashable](groups: dict[K, _Bindings], key: K, binding: StoredBinding) -> None:
     del groups[key][binding.number]
     if not groups[key]:
         del groups[key]

@@ -125,6 +125,6 @@ def _zone(name: str) -> tzinfo:
         return UTC
     try:
         return ZoneInfo(name[: _ZONE_LENGTH_MAX + 1])
-    except (ZoneInfoNotFoundError, ValueError, OSError):
+    except ZoneInfoNotFoundError, ValueError, OSError:
         text = f"{name[:_ZONE_LENGTH_MAX]!r} is not an IANA time zone, such as Europe/Paris"
         raise bad_request("timing.time_zone", text) from None

@@ -16,7 +16,6 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import TypeVar
 
 from google.protobuf.wrappers_pb2 import BoolValue, UInt64Value
 
@@ -44,8 +43,6 @@ from node.store.replica import codec
 from node.store.replica.local import LocalReplica
 from node.v1 import transactions_pb2 as own
 from quorumq.v1.errors_pb2 import REASON_NO_LEADER
-
-R = TypeVar("R")
 
 TICK_S = 0.25
 _REQUEST_TIMEOUT_S = 3.0
@@ -240,7 +237,7 @@ class CoordinatorDriver:
         answers = await self._ask_until_done(local, group_ids, tell)
         return None if answers is None else any(answers.values())
 
-    async def _ask_until_done(
+    async def _ask_until_done[R](
         self, local: LocalReplica, group_ids: list[int], ask: Callable[[int], Awaitable[R]]
     ) -> dict[int, R] | None:
         """Returns the answer of each partition, or None if another node has to continue."""

@@ -85,7 +85,7 @@ class SingleEntryCommits:
         has not committed and never will. Raises RequestRefused OUTCOME_UNKNOWN."""
         try:
             producer_id = self._idle_ids.pop() if self._idle_ids else await self._new_producer_id()
-        except (ControllerUnavailable, TimeoutError):
+        except ControllerUnavailable, TimeoutError:
             return False
         now_ms = self._clock.wall_ms()
         # Like a coordinator's, the numbers increase even if a recovery has reissued the id.

@@ -19,7 +19,6 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeVar
 
 from cluster.tasks import TaskGroup
 from node.base.background.timing import QUICK_RETRY_S, retry, wait_at_most
@@ -49,8 +48,6 @@ from node.store.metadata.partition_router import PartitionRouter
 from node.v1 import transactions_pb2 as own
 from quorumq.v1 import errors_pb2 as errors
 from quorumq.v1 import transactions_pb2 as pb
-
-T = TypeVar("T")
 
 TIMEOUT_MS = 60_000
 TIMEOUT_MS_MIN = 1_000
@@ -145,7 +142,7 @@ class StepRunner:
         self._count_routed(messages)
         return work
 
-    async def result_of(
+    async def result_of[T](
         self,
         task: asyncio.Task[T | errors.Error],
         work: StepWork,
@@ -429,7 +426,7 @@ def _result(
     return error
 
 
-async def commit_with_retries(
+async def commit_with_retries[T](
     attempt: Callable[[], Awaitable[T]], deadline: Deadline, pause_s: float
 ) -> T:
     """Repeats a step that holds a whole transaction. Raises RequestRefused, with OUTCOME_UNKNOWN

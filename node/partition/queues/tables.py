@@ -14,7 +14,6 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from operator import attrgetter
-from typing import TypeVar
 
 from node.partition.offset_bits import BLOCK_OFFSETS, first_bit, range_bits
 from node.partition.queues import rows
@@ -24,7 +23,6 @@ from node.partition.queues.update import LetterCopies, LetterRoute
 
 SETTLED_LEASES_KEPT = 1_024
 
-R = TypeVar("R", bound=rows.Row)
 
 SKIPPED_LETTER_NUMBERS = 1 << 48  # at each promotion of a mirror
 
@@ -103,7 +101,7 @@ class RowIds:
         return row_id
 
 
-class RowTable(dict[int, R]):
+class RowTable[R: rows.Row](dict[int, R]):
     """Maps ids to rows, in ascending order. Only a restore passes a `row_id` to `add`.
 
     Invariants: no row is empty, `records` counts the records of all rows, and every change marks

@@ -80,7 +80,7 @@ class PendingTable:
         self._range_deferred(len(self._deferred))
         return self._by_consumer
 
-    def update_counts(self) -> Generator[None, None, None]:
+    def update_counts(self) -> Generator[None]:
         """Runs the deferred counting in steps."""
         while self._deferred:
             self._range_deferred(_COUNTED_CHUNKS_MAX)

@@ -47,7 +47,7 @@ def whole_content(
             return None
         if data[body_end] != END_MARKER:
             return None
-    except (struct.error, IndexError):
+    except struct.error, IndexError:
         return None
     source = data if body_size < VIEW_BYTES_MIN else memoryview(data)
     return data[at + _NEXT_HEADER.size : header_end], source[body_start:body_end], body_end + 1

@@ -7,17 +7,17 @@ from __future__ import annotations
 
 import struct
 from dataclasses import dataclass, field, fields
-from typing import Any, ClassVar, TypeAlias, dataclass_transform
+from typing import Any, ClassVar, dataclass_transform
 
 from node.protocols.amqp.errors import frame_error
 from node.protocols.amqp.frames import METHOD_FRAME, frame
 from node.protocols.amqp.tables import decode_table, encode_table
 
-Octet: TypeAlias = int
-Short: TypeAlias = int
-Long: TypeAlias = int
-LongLong: TypeAlias = int
-Table: TypeAlias = dict[str, Any]
+type Octet = int
+type Short = int
+type Long = int
+type LongLong = int
+type Table = dict[str, Any]
 
 _INTEGER_BYTES = {"Octet": 1, "Short": 2, "Long": 4, "LongLong": 8}
 _IDS = struct.Struct(">HH")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import TypeAlias
 
 from node.protocols.amqp.options import FRAME_BYTES_MAX
 from node.protocols.amqp.tables import MalformedTable
@@ -29,7 +28,7 @@ class BasicProperty(IntEnum):
 
 
 # Holds the bytes of each property that is present, without a length prefix.
-PropertyValues: TypeAlias = dict[BasicProperty, bytes]
+type PropertyValues = dict[BasicProperty, bytes]
 
 SHORT_STRING_BYTES_MAX = 255
 CREATION_MS_MAX = 10**13  # in the year 2286

@@ -15,7 +15,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from cluster.buffers import Buffer
 from node.api.exchanges.publishing import ExchangePublisher, RefusedByQueue, Route, RoutedMessage
@@ -54,8 +54,6 @@ _Tag = int | Callable[[], bytes] | None
 
 # Shorter waits are ordinary flow control, about which clients need not hear.
 BLOCKED_AFTER_S = 1.0
-
-T = TypeVar("T")
 
 
 class _Return(NamedTuple):
@@ -319,7 +317,7 @@ def is_overflow(refused: RequestRefused) -> bool:
     return refused.error.limit.name.startswith(("queue_", "transient_"))
 
 
-async def _wait_as_blocked(connection: ConnectionLink, step: Awaitable[T]) -> T:
+async def _wait_as_blocked[T](connection: ConnectionLink, step: Awaitable[T]) -> T:
     """Awaits the step, and sends connection.blocked if it takes long."""
     is_blocked = False
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterator, Mapping, Sequence
 from decimal import Decimal
-from typing import TypeAlias
 
 NESTING_MAX = 32
 # Decoding blocks the event loop for about a microsecond per value.
@@ -27,10 +26,10 @@ class EpochSeconds(int):
 
 
 # A long string is `str` if it is valid UTF-8, and `bytes` otherwise. A byte array is `bytes`.
-FieldValue: TypeAlias = (
+type FieldValue = (
     "bool | int | float | Decimal | str | bytes | Sequence[FieldValue] | FieldTable | None"
 )
-FieldTable: TypeAlias = Mapping[str, FieldValue]
+type FieldTable = Mapping[str, FieldValue]
 
 _LENGTH = struct.Struct(">I")
 _LONG = struct.Struct(">q")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from node.base.background.timing import backoff_s, retry
 from node.base.rpc.call import Deadline
@@ -19,8 +19,6 @@ from node.protocols.amqp.queues import QueueMethods
 RETRY_S_MAX = 30.0
 _PAUSE_S_MIN = 0.05
 _PAUSE_S_MAX = 1.0
-
-T = TypeVar("T")
 
 
 class TopologyMethods:
@@ -63,7 +61,7 @@ class TopologyMethods:
             channel.send_method(answer)
 
 
-async def retrying(call: Callable[[], Awaitable[T]]) -> T:
+async def retrying[T](call: Callable[[], Awaitable[T]]) -> T:
     """Repeats a call while the cluster is unavailable, because AMQP has no retriable error."""
 
     def is_temporary(refused: RequestRefused) -> bool:

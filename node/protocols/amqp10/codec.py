@@ -182,7 +182,7 @@ class Decoder:
         """Returns the next value. Raises DecodeError."""
         try:
             return self._values(1, 0)[0]
-        except (IndexError, struct.error):
+        except IndexError, struct.error:
             raise DecodeError("a value is truncated or out of range") from None
         except UnicodeDecodeError:
             raise DecodeError("a text is not valid Unicode, or a symbol is not ASCII") from None

@@ -14,7 +14,7 @@ from abc import ABC, abstractmethod
 from dataclasses import replace
 from enum import Enum, auto
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from node.protocols.amqp10 import performatives as p
 from node.protocols.amqp10.codec import Array, Described
@@ -27,8 +27,6 @@ from node.protocols.amqp10.errors import (
 )
 from node.protocols.amqp10.termini import Peer, Resolver, Terminus
 from node.protocols.amqp10.wire import SessionWire
-
-T = TypeVar("T", bound=Terminus)
 
 _NODE_PROPERTY_TYPES: dict[str, tuple[type, ...]] = {
     "lifetime-policy": (Described,),
@@ -48,7 +46,7 @@ class LinkPhase(Enum):
 ATTACHED = LinkPhase.ATTACHED
 
 
-class LinkEndpoint(ABC, Generic[T]):
+class LinkEndpoint[T: Terminus](ABC):
     """The base class of `IncomingLink` and `OutgoingLink`.
 
     It uses the client's handle as its own. One task ends the link, whatever the cause.

@@ -273,7 +273,7 @@ def outgoing(
             if is_encoded and basic.is_encoded_body(record.value):
                 return before + record.value
             return before + section(Section.DATA, record.value)
-    except (DecodeError, MalformedTable):
+    except DecodeError, MalformedTable:
         pass  # Any producer can write protocol data, and a body is not checked when it is sent.
     message, body = _converted(record, as_jms)
     if queue and message.properties.reply_to:

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from node.api.auth.quotas import Traffic
 from node.protocols.connection.client import ClientConnection
@@ -25,8 +25,6 @@ IN_FLIGHT_MAX = 64
 IN_FLIGHT_BYTES_MAX = 16 << 20
 # Reading goes on this far behind a request that must wait, to notice that the client has gone.
 _READ_AHEAD_BYTES = 64 << 10
-
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -88,7 +86,7 @@ class PipelinedConnection(ClientConnection):
             return False
         return self.budget.requests.admits(self, traffic, size)
 
-    def run(
+    def run[T](
         self,
         exchange: Exchange,
         handler: Callable[[Exchange, T], Coroutine[Any, Any, None]],

@@ -21,7 +21,7 @@ _starters: WeakKeyDictionary[Task, ref[Task]] = WeakKeyDictionary()
 
 def note_starters(loop: asyncio.AbstractEventLoop) -> None:
     """Installs a task factory that records the starter of each handler."""
-    loop.set_task_factory(_new_task)  # type: ignore[arg-type] # its stub asks for other generics
+    loop.set_task_factory(_new_task)
 
 
 def end_call(handler: Task) -> None:

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Executor
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from aiohttp import web
 
@@ -14,8 +14,6 @@ from node.api.auth.credentials import Credentials
 from node.api.context import RequestContext
 from node.protocols.http.json_input import JsonObject, as_text
 from node.protocols.http.transfers import BodyTransfer
-
-T = TypeVar("T")
 
 PREFIX = "/api/v1"
 # A proxy that removes a path prefix also decodes the slash in `namespace%2Fname`.
@@ -44,7 +42,7 @@ class Exchange:
         would remove a namespace or a name that is `.` or `..` from the path."""
         return as_text(self.request.match_info["topic"], "topic").replace(":", "/", 1)
 
-    async def convert(self, size: int, work: Callable[[], T]) -> T:
+    async def convert[T](self, size: int, work: Callable[[], T]) -> T:
         """Runs a conversion of `size` bytes, in a thread if it would hold up the event loop."""
         if size <= _INLINE_BYTES_MAX:
             return work()

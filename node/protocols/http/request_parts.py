@@ -72,7 +72,7 @@ async def receive_body(
                 if not upload.is_reading:
                     with transfer.waiting_for_node():
                         await upload.await_memory()
-    except (web.RequestPayloadError, HttpProcessingError):
+    except web.RequestPayloadError, HttpProcessingError:
         raise RequestRefused("BAD_REQUEST", "the body is incomplete or badly framed") from None
     return bytes(body)
 

@@ -94,7 +94,7 @@ class RequestCheck:
     def _checked(self, steps: tuple[_Step, ...], at: int) -> int:
         try:
             end = self._walk(steps, at)
-        except (IndexError, ShortRead):
+        except IndexError, ShortRead:
             end = len(self._data) + 1
         if end > len(self._data):
             raise MalformedRequest("the request is truncated")

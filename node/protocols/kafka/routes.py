@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 from node.api.auth.quotas import Traffic
 from node.api.context import RequestContext
@@ -19,8 +19,6 @@ from node.base.work.pace import pause_if_due
 from node.protocols.connection.server import ProtocolServer
 from node.protocols.kafka.brokers import KafkaBrokers
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused, code_of
-
-T = TypeVar("T")
 
 _ROWS_PER_TURN = 250
 SUCCESS: dict[str, Any] = {"error_code": KafkaCode.NONE, "error_message": None}
@@ -72,7 +70,7 @@ class KafkaCall:
         code = self.fail(codes.get(why.reason, why))
         return {"error_code": code, "error_message": why.error.message}
 
-    async def rows(self, rows: Iterable[T]) -> list[T]:
+    async def rows[T](self, rows: Iterable[T]) -> list[T]:
         """Returns `list(rows)`, and lets other tasks run while a long generator is consumed."""
         source = iter(rows)
         collected = list[T]()

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 from uuid import UUID
 
 from node.api.topics.topology import Topic, TopologyApi
@@ -18,8 +18,6 @@ from node.base.work.pace import pause_if_due
 from node.protocols.kafka.errors import DENIED, LEADERLESS, KafkaCode, KafkaRefused
 from node.protocols.kafka.names import kafka_name, topic_name, topic_uuid
 from node.protocols.kafka.routes import SUCCESS, CloseConnection, KafkaCall
-
-T = TypeVar("T")
 
 CATCH_UP_S = 1.0
 NAMES_MAX = 10_000  # A cluster has no more topics than this.
@@ -87,7 +85,7 @@ async def names_by_uuid(topology: TopologyApi, call: KafkaCall) -> dict[UUID, st
     return {topic_uuid(topic.topic_id): name for name, topic in topics.items()}
 
 
-async def outcomes(
+async def outcomes[T](
     call: KafkaCall,
     items: Sequence[T],
     serve: Callable[[T], Awaitable[dict[str, Any] | None]],

@@ -7,14 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from enum import IntEnum
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from node.api.mqtt.model import SubscribeRequest
 from node.base.filters.topic_filters import SHARE_PREFIX
 from node.protocols.mqtt.fields import Properties, Property, Reader
 from node.protocols.mqtt.reasons import MqttError, Reason, malformed, protocol_error
-
-T = TypeVar("T")
 
 # A longer SUBSCRIBE or UNSUBSCRIBE is decoded and executed in parts, so that no step takes long.
 PART_FILTERS_MAX = 1_000
@@ -288,7 +286,7 @@ def decode_unsubscribe(reader: Reader, is_v5: bool) -> Iterator[Unsubscribe]:
         yield Unsubscribe(packet_id, filters, not reader.has_more)
 
 
-def _parts(reader: Reader, read_filter: Callable[[], T]) -> Iterator[list[T]]:
+def _parts[T](reader: Reader, read_filter: Callable[[], T]) -> Iterator[list[T]]:
     if not reader.has_more:
         raise protocol_error("the packet has no topic filter")
     while reader.has_more:

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 PREDECLARED = ("amq.direct", "amq.fanout", "amq.topic", "amq.headers", "amq.match")
 _TYPE_NAMES = {str: "a string", bool: "true or false", int: "an integer", dict: "an object"}
@@ -24,7 +22,7 @@ class Definition:
     vhost: str
     fields: Mapping[str, Any]
 
-    def get(self, name: str, kind: type[T], default: T | None = None) -> T:
+    def get[T](self, name: str, kind: type[T], default: T | None = None) -> T:
         """Returns a field, which is required unless it has a default."""
         value = self.fields.get(name)
         if value is None:

@@ -23,14 +23,11 @@ import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import lru_cache
 from itertools import chain, repeat
-from typing import TypeVar
 
 from node.api.records import HEADERS_MAX, RENAMED_PREFIX, WireProtocol, is_ordinary_name
 from node.base.work.steps import Steps, completed, is_utf8
 from node.v1.entries_pb2 import MergedEntries
 from quorumq.v1 import records_pb2 as pb
-
-T = TypeVar("T")
 
 _JSON = WireProtocol.REDIS.value + b"J"
 _LAYOUT = WireProtocol.REDIS.value + b"L"
@@ -144,7 +141,7 @@ def fits_its_form(record: pb.Record) -> bool:
         return True
     try:
         fields = json.loads(record.value)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return isinstance(fields, dict) and all(isinstance(one, str) for one in fields.values())
 
@@ -172,7 +169,7 @@ def uniform_fields(records: Sequence[bytes]) -> list[bytes] | None:
     return text.split(b'"')[1::2]
 
 
-def converted_fields(data: bytes, convert: Callable[[list[bytes]], T]) -> Steps[list[T]]:
+def converted_fields[T](data: bytes, convert: Callable[[list[bytes]], T]) -> Steps[list[T]]:
     """Applies `convert` to each chunk of a record's fields, so as never to hold all fields."""
     record = pb.Record.FromString(data)
     converted = []

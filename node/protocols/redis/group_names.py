@@ -8,7 +8,6 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import TypeVar
 
 from node.api.redis_streams.groups import MISSING, GroupRef, add_ids
 from node.base.rpc.errors import RequestRefused
@@ -18,8 +17,6 @@ from node.protocols.redis.entry_ids import format_ids, parse_id
 from node.protocols.redis.handlers import CommandError, Session
 from node.protocols.redis.names import KEY_BYTES_MAX, key_of, name_of
 from node.v1 import pending_pb2 as pb
-
-T = TypeVar("T")
 
 CONSUMER_NAME_BYTES_MAX = 1_000
 IDS_MAX = 100_000  # in one command
@@ -103,7 +100,7 @@ async def check_group(session: Session, ref: GroupRef) -> None:
     await session.api.stream_groups.check(ref, session.new_context())
 
 
-async def parse_for_group(session: Session, ref: GroupRef, parsing: Steps[T]) -> T:
+async def parse_for_group[T](session: Session, ref: GroupRef, parsing: Steps[T]) -> T:
     """Runs `parsing`. If that fails and the group is missing too, the group is reported."""
     try:
         return await session.api.work.run(parsing)

@@ -10,15 +10,13 @@ import re
 from collections.abc import Awaitable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from node.api.broker import BrokerApi
 from node.api.context import RequestContext
 from node.api.redis_streams.entries import EntryWriter, ReplyRoom
 from node.api.redis_streams.groups import MISSING
 from node.base.rpc.errors import RequestRefused
-
-T = TypeVar("T")
 
 INTEGER_MAX = (1 << 63) - 1
 OPTIONS_MAX = 4_096  # arguments of a command other than its fields, ids or keys
@@ -95,7 +93,7 @@ def is_missing(refused: RequestRefused) -> bool:
     return refused.reason in ("TOPIC_NOT_FOUND", "PARTITION_NOT_FOUND")
 
 
-async def unless_missing(call: Awaitable[T]) -> T | None:
+async def unless_missing[T](call: Awaitable[T]) -> T | None:
     """Returns None if the key or the group does not exist."""
     try:
         return await call

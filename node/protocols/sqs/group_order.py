@@ -8,15 +8,12 @@ repeats the first entry, their group is out of order.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Hashable, Sequence
-from typing import TypeVar
 
 from node.protocols.sqs.call import EntryResult
 from node.protocols.sqs.errors import SqsError
 
-T = TypeVar("T")
 
-
-async def send_in_group_order(
+async def send_in_group_order[T](
     messages: Sequence[T],
     group_of: Callable[[T], Hashable],
     send: Callable[[Sequence[T]], Awaitable[list[EntryResult]]],

@@ -209,7 +209,7 @@ def _document(name: str, text: str) -> dict[str, Any]:
     try:
         document = orjson.loads(text)
         orjson.dumps(document)  # This rejects deep nesting, which would exhaust Python's stack.
-    except (orjson.JSONDecodeError, orjson.JSONEncodeError):
+    except orjson.JSONDecodeError, orjson.JSONEncodeError:
         document = None
     if isinstance(document, dict):
         return document

@@ -7,11 +7,11 @@ with the listed type, and binary values stay in base64.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 
-Parameters: TypeAlias = dict[str, Any]
-Shape: TypeAlias = "type[str] | type[int] | ListShape | MapShape | Structure"
-Structure: TypeAlias = dict[str, Shape]
+type Parameters = dict[str, Any]
+type Shape = "type[str] | type[int] | ListShape | MapShape | Structure"
+type Structure = dict[str, Shape]
 
 
 @dataclass(frozen=True, slots=True)

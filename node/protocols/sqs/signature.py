@@ -153,7 +153,7 @@ def _time_of_date(date: str) -> str:
     try:
         time = parsedate_to_datetime(date)
         return time.replace(tzinfo=time.tzinfo or UTC).astimezone(UTC).strftime(_TIME_FORMAT)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return date
 
 

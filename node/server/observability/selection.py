@@ -5,16 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from heapq import nlargest
 from itertools import chain, islice, zip_longest
-from typing import TypeVar
 
 from node.base.work.steps import Steps
-
-T = TypeVar("T")
 
 OTHERS = "(others)"  # the label under which the rest are summed
 
 
-def most_notable(scores: Mapping[T, Sequence[float]], count: int) -> Steps[set[T]]:
+def most_notable[T](scores: Mapping[T, Sequence[float]], count: int) -> Steps[set[T]]:
     """Returns up to `count` keys. Each key has a row of scores, such as its backlog and its age.
 
     Each column is ranked separately, without its zeros. The rankings are merged round-robin, so

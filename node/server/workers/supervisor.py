@@ -18,7 +18,6 @@ import signal
 import socket
 import sys
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from prometheus_client.core import Metric
 
@@ -40,7 +39,6 @@ from node.store.storage.set_aside import find_set_aside
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 # All workers listen on these ports together. Kafka's clients need a separate port for each.
 _SHARED_PORTS = (
@@ -215,7 +213,7 @@ class Supervisor:
             return False
         try:
             identity = read_identity(slot.config.data_dir)
-        except (startup.StartupError, OSError):
+        except startup.StartupError, OSError:
             return False  # The worker reports this itself.
         if identity is None:
             return False
@@ -340,7 +338,9 @@ class Supervisor:
         self._stop(error)
 
 
-async def _bind(config: NodeConfig, setting: str, bind: Callable[[str], Awaitable[T]]) -> T | None:
+async def _bind[T](
+    config: NodeConfig, setting: str, bind: Callable[[str], Awaitable[T]]
+) -> T | None:
     """Calls `bind` with the setting's endpoint, if it has one. Raises StartupError."""
     endpoint = getattr(config, setting)
     with startup.listening(setting, endpoint):

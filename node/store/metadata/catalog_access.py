@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from operator import attrgetter
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from cluster.api import ControllerAccess, ControllerUnavailable
 from cluster.controller import commands as c
@@ -56,10 +56,6 @@ from node.store.metadata.topics.model import (
     namespace_of,
 )
 from node.store.metadata.topics.queue_settings import NotForStreams
-
-R = TypeVar("R", bound=c.CatalogReply)
-Q = TypeVar("Q")
-T = TypeVar("T")
 
 # A read waits this long for the controller, and then uses the local catalog. Metadata therefore
 # stays available while the controller has no leader.
@@ -216,7 +212,7 @@ class CatalogAccess:
 
     # Commands
 
-    async def command(
+    async def command[R: c.CatalogReply](
         self, make: Callable[[], c.CatalogCommand], reply_type: type[R], deadline: Deadline
     ) -> R:
         """Proposes the command that `make` derives from the current catalog, and retries while it
@@ -228,7 +224,7 @@ class CatalogAccess:
         await self.current(deadline)
         return await self.submit(make, reply_type, deadline)
 
-    async def create(
+    async def create[R: c.CatalogReply](
         self, make: Callable[[], c.CatalogCommand], reply_type: type[R], deadline: Deadline
     ) -> R:
         """Works like `command`, but creates a shared topic without catching up first. The catalog
@@ -246,7 +242,7 @@ class CatalogAccess:
             lambda: unproposed.pop() if unproposed else make(), reply_type, deadline
         )
 
-    async def submit(
+    async def submit[R: c.CatalogReply](
         self, make: Callable[[], c.CatalogCommand], reply_type: type[R], deadline: Deadline
     ) -> R:
         """Works like `command`, but does not catch up first."""
@@ -335,7 +331,7 @@ def _has_many_filters(value: bytes) -> bool:
     return len(value) > _BATCHED_FILTER_BYTES_MAX and has_filters(value)
 
 
-async def _join_round(rounds: SharedRounds[Q, T], item: Q, deadline: Deadline) -> T:
+async def _join_round[Q, T](rounds: SharedRounds[Q, T], item: Q, deadline: Deadline) -> T:
     """Adds an item to the next request that concurrent callers share, and returns its result.
 
     Tries again if a round has ended at the earlier deadline of another caller.
@@ -356,7 +352,7 @@ def _earliest_ms(deadlines: Sequence[Deadline]) -> int:
     return int(min(deadlines, key=attrgetter("at")).left_s() * 1000)
 
 
-def found(lookup: Callable[[], T], *, is_fresh: bool) -> T:
+def found[T](lookup: Callable[[], T], *, is_fresh: bool) -> T:
     """Returns `lookup()`. If the catalog may be stale, a refusal becomes NO_LEADER."""
     try:
         return lookup()

@@ -8,12 +8,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from cluster.api import Cluster, PeerError
 from node.store.metadata.leaderships import Leaderships
-
-T = TypeVar("T")
 
 
 class Failovers:
@@ -39,7 +36,7 @@ class Failovers:
         leadership = self._leaderships.of(group_id)
         return leadership is not None and leadership[0] != node_id
 
-    async def unless_failed_over(self, group_id: int, node_id: int, call: Awaitable[T]) -> T:
+    async def unless_failed_over[T](self, group_id: int, node_id: int, call: Awaitable[T]) -> T:
         """Awaits a call to a partition's leader. Raises PeerError if it is abandoned, in which case
         its outcome is unknown."""
         try:

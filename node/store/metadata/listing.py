@@ -18,14 +18,12 @@ from dataclasses import dataclass
 from functools import partial
 from heapq import merge
 from itertools import groupby, islice, takewhile
-from typing import Generic, TypeVar
 
 from node.store.metadata.objects.model import QUEUE_KIND
 from node.store.metadata.shared.model import SharedRows
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.tables import TopicTables
 
-T = TypeVar("T")
 Prefixes = str | Sequence[str]
 
 ROWS_PER_TURN = 128
@@ -97,7 +95,7 @@ def rows_of(catalog: TopicTables, topic: Topic) -> SharedRows:
 
 
 @dataclass(eq=False, repr=False)
-class Scan(AsyncIterator[T], Generic[T]):
+class Scan[T](AsyncIterator[T]):
     """Reads a listing a few items at a time, and yields to the event loop between the reads.
 
     An item that exists throughout the scan is yielded exactly once. It may have changed since it
@@ -154,7 +152,7 @@ def scan_queue_keys(
     return Scan(read, str, after, per_turn)
 
 
-def _of_each(
+def _of_each[T](
     read: Callable[[str, str], Iterator[T]], prefixes: Prefixes
 ) -> Callable[[str], Iterator[T]]:
     """Turns `read(prefix, after)` into a function of `after` that covers all the prefixes."""

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Iterable
-from typing import Generic, TypeVar
 
 from node.base.rpc.paging import after_of, page_size, token_of
 from node.base.work.pace import pause_if_due
@@ -18,9 +17,6 @@ from node.store.metadata.listing import Scan
 from node.store.metadata.survey import is_surveyed
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.tables import TopicTables
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 SCANNED_NAMES_MAX = 50_000  # for one page
 NAMES_PER_ROW = 10  # Decoding the rows of a topic costs as much as scanning this many names.
@@ -46,7 +42,7 @@ def before_bookmark(catalog: TopicTables, mark: int) -> str:
     return topic.name[:-1] + chr(ord(topic.name[-1]) - 1) + "\x7f"
 
 
-class Page(Generic[R]):
+class Page[R]:
     """Collects the items of one page. The constructor raises RequestRefused BAD_REQUEST.
 
     `after` is the key of the last item of the earlier pages. The caller passes `fill` a scan that
@@ -71,7 +67,7 @@ class Page(Generic[R]):
         """Notes that the rows of a topic were decoded."""
         self._scanned_names += NAMES_PER_ROW
 
-    async def fill(self, scan: Scan[T], select: Callable[[T], Iterable[tuple[str, R]]]) -> None:
+    async def fill[T](self, scan: Scan[T], select: Callable[[T], Iterable[tuple[str, R]]]) -> None:
         """Adds what `select` returns for each scanned item, until the page is complete."""
         is_bounded = not is_surveyed(self._catalog)
         async for item in scan:

@@ -39,7 +39,6 @@ from node.store.replica.repair import repair_replica
 from node.store.replica.shared_store import SharedStore
 from node.store.tiering.errors import NotCached
 from node.v1 import forward_pb2 as wire
-from quorumq.channel import Q, R
 
 _CREATION_WAIT_S = 1.0
 _FETCH_S_MAX = 2.5  # An attempt then ends with the reason, while the fetch goes on.
@@ -67,7 +66,7 @@ class OperationRunner:
         raise the same errors as an operation."""
         self._guards.append((prefixes, check))
 
-    async def run(
+    async def run[Q, R](
         self, group_id: int, operation: PartitionOperation[Q, R], request: Q
     ) -> R | wire.OperationResponse:
         """Returns the operation's response, or an OperationResponse with an error or a retry."""
@@ -104,7 +103,7 @@ class OperationRunner:
             return LeaderNotReady("the partition is not ready")
         return NotLeader(f"node {self._cluster.node_id} does not lead")
 
-    async def _run_parked(
+    async def _run_parked[Q, R](
         self, group_id: int, operation: PartitionOperation[Q, R], request: Q
     ) -> R | None:
         """Returns None unless the operation has succeeded without loading the instance."""
@@ -146,7 +145,7 @@ class OperationRunner:
         topic = self._catalog.topic(number) if host.store.leadership.is_parked(number) else None
         return topic if topic and topic.is_shared and not self._catalog.is_passive(number) else None
 
-    async def _run_with_repair(
+    async def _run_with_repair[Q, R](
         self, local: LocalReplica, operation: PartitionOperation[Q, R], request: Q
     ) -> R:
         """Runs the operation, and starts it again after fetching or repairing unreadable data."""

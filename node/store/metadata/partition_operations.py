@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Generic
 
 from cluster.api import ProposalOutcomeUnknown
 from node.base.rpc.errors import RequestRefused, of_reply
@@ -17,13 +16,13 @@ from node.partition import commands
 from node.store.metadata.topics.model import Topic
 from node.store.replica import codec
 from node.store.replica.local import LocalReplica
-from quorumq.channel import Method, Q, R
+from quorumq.channel import Method
 
 _OPAQUE_COMMANDS = (commands.ChangeGroup, commands.Coordinate)  # Each has only a stamp and bytes.
 
 
 @dataclass(frozen=True, slots=True)
-class PartitionOperation(Generic[Q, R]):
+class PartitionOperation[Q, R]:
     """Pairs an RPC method with the function `run(partition, request)`, which runs on the leader.
 
     `run` may raise any error that `refused_of` converts. NotLeader, ProposalLost and

@@ -51,7 +51,7 @@ from node.store.metadata.workers import worker_of
 from node.store.replica.local import LocalReplica, LocalReplicas
 from node.store.replica.repair import repair_replica
 from node.v1 import forward_pb2 as wire
-from quorumq.channel import Kind, M, N, Q, R, method
+from quorumq.channel import Kind, WireMessage, method
 from quorumq.v1 import errors_pb2 as pb
 
 __all__ = [
@@ -328,7 +328,7 @@ class PartitionRouter:
 
     # --- sending operations ----------------------------------------------------------------------
 
-    def offer(
+    def offer[M: WireMessage, N: WireMessage](
         self,
         path: str,
         run: Callable[[LocalReplica, M], Awaitable[N]],
@@ -349,7 +349,7 @@ class PartitionRouter:
         self._cluster.calls.serve(_peer_method(path), partial(self._serve_peer, operation))
         return operation
 
-    async def ask(
+    async def ask[Q, R](
         self,
         group_id: int,
         operation: PartitionOperation[Q, R],
@@ -409,7 +409,7 @@ class PartitionRouter:
             raise RequestRefused("OUTCOME_UNKNOWN", last_failure, retriable=True)
         raise RequestRefused("NO_LEADER", last_failure)
 
-    async def ask_all(
+    async def ask_all[Q, R](
         self,
         group_ids: Sequence[int],
         operation: PartitionOperation[Q, R],
@@ -423,7 +423,7 @@ class PartitionRouter:
 
         return await ask_all(group_ids, ask, comes_last=self.is_leaderless)
 
-    async def ask_node(
+    async def ask_node[Q, R](
         self, node_id: int, method: PeerMethod[Q, R], request: Q, deadline: Deadline
     ) -> R | None:
         """Works like `PeerCalls.try_ask`, but stops waiting once the node is unreachable. A long
@@ -438,7 +438,7 @@ class PartitionRouter:
             tasks.cancel()
         return None if asking.cancelled() else asking.result()
 
-    async def _choose_node(
+    async def _choose_node[Q, R](
         self, group_id: int, operation: PartitionOperation[Q, R], deadline: Deadline, attempts: int
     ) -> tuple[int, Leadership | None]:
         """Returns the leader's node and its leadership, or a node that can relay the request and
@@ -458,7 +458,7 @@ class PartitionRouter:
         leadership = await self.hold(group_id, deadline)
         return leadership[0], leadership
 
-    async def _ask_once(
+    async def _ask_once[Q, R](
         self,
         node_id: int,
         group_id: int,
@@ -488,7 +488,7 @@ class PartitionRouter:
         )
         return await self.failovers.unless_failed_over(group_id, node_id, call)
 
-    async def _serve_peer(
+    async def _serve_peer[Q, R](
         self, operation: PartitionOperation[Q, R], asked: wire.OperationRequest
     ) -> wire.OperationResponse:
         """Runs an attempt that another node has sent, or relays it to the leader."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from cluster.controller.catalog import Catalog
 from cluster.worker_address import WORKER_ID_STEP
@@ -14,15 +14,12 @@ class _FromMember(Protocol):
     def node_id(self) -> int: ...
 
 
-T = TypeVar("T", bound=_FromMember)
-
-
 def worker_of(catalog: Catalog, member_id: int) -> int:
     """Returns the number of a member among the workers of its node."""
     return (member_id - catalog.machine_of(member_id)) // WORKER_ID_STEP
 
 
-def by_node(catalog: Catalog, items: Iterable[T]) -> dict[int, list[T]]:
+def by_node[T: _FromMember](catalog: Catalog, items: Iterable[T]) -> dict[int, list[T]]:
     """Groups items whose `node_id` is that of a member. Nodes and workers are in order."""
     found: dict[int, list[T]] = {}
     for item in sorted(items, key=lambda one: (catalog.machine_of(one.node_id), one.node_id)):

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import boto3
 from botocore.config import Config
@@ -20,8 +20,6 @@ from urllib3.exceptions import HTTPError
 
 from node.store.objects.store import WRITE_PAUSE_S, StoredFile, StoreFailed
 from quorumq import __version__
-
-T = TypeVar("T")
 
 _RELOAD_PAUSE_S = 5.0  # Creating a client is expensive.
 _REFUSED_LOGIN = HTTPStatus.BAD_REQUEST, HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN
@@ -95,7 +93,7 @@ class S3Store:
                 try:
                     with closing(response["Body"]) as body:
                         return bytes(body.read())[:length]
-                except (BotoCoreError, HTTPError):  # boto3 does not wrap the errors of TLS.
+                except BotoCoreError, HTTPError:  # boto3 does not wrap the errors of TLS.
                     attempts += 1
                     if attempts == self._attempts:
                         raise
@@ -138,13 +136,13 @@ class S3Store:
                 if _status(error) != HTTPStatus.NOT_FOUND or _code(error) == "NoSuchBucket":
                     raise
 
-    def _send(self, request: Callable[[Any], T]) -> T:
+    def _send[T](self, request: Callable[[Any], T]) -> T:
         """Sends a request, and retries after throttling or with reloaded credentials."""
         for _ in range(self._attempts - 1):
             client = self._client
             try:
                 return request(client)
-            except (ConnectionFailed, HTTPClientError):
+            except ConnectionFailed, HTTPClientError:
                 raise  # boto3 has already retried these.
             except BotoCoreError:  # Each source of credentials has errors of its own.
                 if not self._reload(client):

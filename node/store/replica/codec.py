@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from functools import lru_cache, partial
 from itertools import compress
 from operator import attrgetter
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.message import DecodeError, Message
 
@@ -48,8 +48,6 @@ _MIRRORED_HEADER = struct.Struct("<BI2sQ")
 _SEQUENCE_RULES = {rules.value: rules for rules in c.SequenceRules}
 _UPDATE_FIELDS = QueueUpdate.__match_args__
 _update_values = attrgetter(*_UPDATE_FIELDS)
-
-T = TypeVar("T")
 
 
 class UnknownCommand(ValueError):
@@ -297,7 +295,7 @@ def _fill(body: Message, item: object) -> None:
     body.MergeFrom(type(body)(**_values(item)))
 
 
-def _read(kind: type[T], body: Message, *values: object) -> T:
+def _read[T](kind: type[T], body: Message, *values: object) -> T:
     """Builds a dataclass from `values` and, for its remaining fields, from its message."""
     for name in kind.__match_args__[len(values) :]:  # type: ignore[attr-defined]
         value = bits_of(getattr(body, name)) if name == "bits" else getattr(body, name)
@@ -431,7 +429,9 @@ def _read_transaction(body: pb.TransactionRef) -> c.TransactionRef:
 
 
 def acks_message(acks: QueueAcks) -> pb.QueueAcks:
-    return pb.QueueAcks(**_values(acks) | {"given_up": map(_values, acks.given_up)})
+    values = _values(acks)
+    values["given_up"] = map(_values, acks.given_up)
+    return pb.QueueAcks(**values)
 
 
 def acks_of(body: pb.QueueAcks) -> QueueAcks:
@@ -541,8 +541,9 @@ def decode_segment(data: bytes) -> c.RemoteSegment:
 
 
 def _segment_message(segment: c.RemoteSegment) -> pb.RemoteSegment:
-    numbers = [number for block in segment.blocks for number in block]
-    return pb.RemoteSegment(**_values(segment) | {"blocks": numbers})
+    values = _values(segment)
+    values["blocks"] = [number for block in segment.blocks for number in block]
+    return pb.RemoteSegment(**values)
 
 
 def _segment_of(body: pb.RemoteSegment) -> c.RemoteSegment:

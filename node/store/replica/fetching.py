@@ -10,15 +10,11 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
-from typing import ParamSpec, TypeVar
 
 from node.partition.commands import RemoteBlock
 from node.store.replica.store import PartitionStore
 from node.store.storage.record_index import RecordRow
 from node.store.tiering.errors import NotCached
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _KEPT_MAX = 4  # the rows and the commands of two blocks
 _PATIENCE_S = 1.5  # The router abandons an attempt after 3 s.
@@ -44,7 +40,7 @@ class Fetcher:
     async def fetch(self, miss: NotCached) -> None:
         self._kept.append(await miss.fetch())
 
-    async def read(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    async def read[**P, T](self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Repeats a bounded read until it misses nothing. It suspends only after a miss."""
         needed: list[object] = []
         while True:
@@ -79,12 +75,12 @@ class OptionalFetcher:
             try:
                 async with asyncio.timeout(wait_s):
                     self._kept.append(await miss.fetch())
-            except (NotCached, TimeoutError):
+            except NotCached, TimeoutError:
                 self._has_given_up = True
         return not self._has_given_up
 
 
-def until_miss(items: Iterable[T]) -> Iterator[T]:
+def until_miss[T](items: Iterable[T]) -> Iterator[T]:
     """Yields the items up to the first miss, which is raised only if no item precedes it.
 
     The caller can thus process the cached items, and fetches the rest in its next step.

@@ -236,7 +236,7 @@ class InstanceStore(PartitionStore):
             if reference := self.index.reference_of(row):
                 kinds.remove(keys.REFERENCE)
                 yield CorruptEntry(str(error), index=reference.entry_index)
-        except (CorruptRow, ValueError):
+        except CorruptRow, ValueError:
             kinds.reverse()  # The reference itself is damaged, so it goes first.
         for kind in kinds:
             name = prefix + kind + row.base_offset.to_bytes(8)

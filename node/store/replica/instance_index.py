@@ -179,7 +179,7 @@ class InstanceIndex(RecordIndex):
             _, oldest = references[0]
             _, newest = next(self._reader.scan(*bounds, reverse=True))
             self._release(_entry_index(oldest), _entry_index(newest) + 1)
-        except (CorruptRow, ValueError):
+        except CorruptRow, ValueError:
             self._release(0, INDEX_MAX)  # Any entry may have lost a reference.
         batch.delete_range(*bounds)
 

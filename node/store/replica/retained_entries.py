@@ -223,7 +223,7 @@ class RetainedEntries:
                 stored = self._engine.get(self._checkpoints.page_key(referrer.page_name))
                 if stored and unseal(stored) == entry.reference_of(referrer).encode():
                     return False
-            except (CorruptRow, ValueError):
+            except CorruptRow, ValueError:
                 return False  # A damaged reference may be live. The next read starts its repair.
         batch.delete(self._checkpoints.page_key(retained_name(entry.entry_index)))
         return True

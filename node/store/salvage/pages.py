@@ -38,7 +38,7 @@ class StoredPages:
         for key, row in engine.scan(self.prefix, keys.prefix_end(self.prefix)):
             try:
                 check_page(key[len(self.prefix) :], row)
-            except (CorruptRow, ValueError):
+            except CorruptRow, ValueError:
                 self.changes += 1
                 engine.open_batch().delete(key)
         self._tree = PageTree(engine, self.prefix) if engine.is_encrypted else None

@@ -217,7 +217,7 @@ class CheckpointStore:
                 return True
             row_name = name[:9] + keys.RECORD + name[10:]  # see keys.record_page_kind
             return self._engine.get(self._page_prefix + row_name) is not None
-        except (CorruptRow, ValueError):
+        except CorruptRow, ValueError:
             return True
 
     def stage_fetched(self, batch: WriteBatch, fetched: Iterable[tuple[bytes, bytes]]) -> None:

@@ -7,13 +7,10 @@ import re
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TypeVar
 
 import rocksdict
 
 from cluster.interfaces import BlobFile, StorageError
-
-T = TypeVar("T")
 
 # The lines of the property `rocksdb.sstables`, which is the only source of figures per blob file.
 _BLOB_FILE = re.compile(
@@ -56,7 +53,7 @@ class Compactor:
         self._thread.shutdown()
         del self._database
 
-    async def _run(self, what: str, operation: Callable[..., T], *arguments: object) -> T:
+    async def _run[T](self, what: str, operation: Callable[..., T], *arguments: object) -> T:
         loop = asyncio.get_running_loop()
         try:
             return await loop.run_in_executor(self._thread, operation, *arguments)

@@ -10,13 +10,11 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from node.base.encryption.keys import Key
 from node.base.encryption.sealer import BrokenSeal, Sealer
 from node.store.storage.disk_watch import DiskRoom
-
-T = TypeVar("T")
 
 _CHECKSUM_BYTES = 4
 
@@ -70,7 +68,7 @@ class SpillFolder:
         await self._run(lambda: shutil.rmtree(self._path, ignore_errors=True))
         self._thread.shutdown(wait=False)
 
-    async def _run(self, work: Callable[[], T]) -> T:
+    async def _run[T](self, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
     def _write(self, file: Path, data: bytes) -> None:

@@ -79,7 +79,7 @@ def read_mark(path: Path) -> Mark:
     try:
         content = json.loads((path / STANDALONE).read_bytes())
         return Mark(content["is_new"], DefaultUserState(content["default_user"]))
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return Mark()
 
 

@@ -7,11 +7,9 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from node.store.objects.store import ObjectStore, StoredFile, StoreFailed
-
-T = TypeVar("T")
 
 READ_THREADS = 8
 UPLOAD_THREADS = 4
@@ -69,7 +67,7 @@ class ThreadedStore:
     async def delete(self, name: str) -> None:
         await self._call(self._upkeep, lambda store: store.delete(name))
 
-    async def _call(self, threads: _Threads, request: Callable[[ObjectStore], T]) -> T:
+    async def _call[T](self, threads: _Threads, request: Callable[[ObjectStore], T]) -> T:
         try:
             return await threads.run(lambda: request(self._opened()))
         except StoreFailed:
@@ -102,7 +100,7 @@ class _Threads:
         self._count = 0
         self._idle = 0
 
-    async def run(self, call: Callable[[], T]) -> T:
+    async def run[T](self, call: Callable[[], T]) -> T:
         """Raises TimeoutError. A call that has begun then continues in its thread."""
         future: Future[T] = Future()
         try:

@@ -44,7 +44,7 @@ async def send_until_sent_away(client):
     with suppress(Retried):
         try:
             await keep_sending(client)
-        except (Retried, TimeoutError):
+        except Retried, TimeoutError:
             raise
         except Exception:
             await keep_sending(client)

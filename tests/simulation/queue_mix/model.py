@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from node.delivery.queue.scheduling import key_order
 from node.delivery.queue.scheduling.delay import TICK_MS
@@ -16,8 +16,6 @@ from node.partition.offset_bits import offsets_of
 from node.partition.queues import queue as queue_module
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Row
-
-R = TypeVar("R", bound=Row)
 
 
 @dataclass
@@ -37,7 +35,7 @@ class Job:
     may_expire_at_ms: float = math.inf
 
 
-def by_offset(rows: Mapping[int, R]) -> dict[int, R]:
+def by_offset[R: Row](rows: Mapping[int, R]) -> dict[int, R]:
     return {n: row for row in rows.values() for n in offsets_of(row.base_offset, row.bits)}
 
 

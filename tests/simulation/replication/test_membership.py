@@ -6,7 +6,6 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from random import Random
-from typing import TypeVar
 
 import pytest
 
@@ -21,8 +20,6 @@ from tests.simulation.harness import simulated
 from tests.simulation.loop import SimClock, run_simulation
 from tests.simulation.replication.writers import Writer, agreed, check_exactly_once
 from tests.tiers import tiered
-
-ReplyT = TypeVar("ReplyT", bound=c.CatalogReply)
 
 
 class Members(SimCluster):
@@ -42,7 +39,9 @@ class Members(SimCluster):
         catalogs = [broker.controller.catalog for broker in self.brokers()]
         return max(catalogs, key=lambda catalog: catalog.version)
 
-    async def ask(self, command: c.CatalogCommand, kind: type[ReplyT]) -> ReplyT:
+    async def ask[ReplyT: c.CatalogReply](
+        self, command: c.CatalogCommand, kind: type[ReplyT]
+    ) -> ReplyT:
         reply = await self.brokers()[0].controller.propose(command, timeout_ms=30_000)
         assert isinstance(reply, kind), f"{command}: {reply}"
         return reply

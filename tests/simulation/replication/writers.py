@@ -44,7 +44,7 @@ class Writer:
                     reply = await asyncio.wait_for(future, 2.0)
                     assert isinstance(reply, Appended), f"{reply}"
                     return reply
-                except (RaftRefused, ProposalLost, ProposalOutcomeUnknown, TimeoutError):
+                except RaftRefused, ProposalLost, ProposalOutcomeUnknown, TimeoutError:
                     pass
             await asyncio.sleep(0.02)
 

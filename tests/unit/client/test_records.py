@@ -125,7 +125,7 @@ def test_a_record_that_is_taken_is_one_that_nodes_take(
         record = checked_record(
             key=None, value=b"", headers=headers, timestamp_ms=timestamp_ms, dedup_id=dedup_id
         )
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return
     batch = wire.record_batch(wire.framed_record(record.SerializeToString()), count=1, features=0)
     ingest(batch, BatchLimits(), has_producer=False)

@@ -13,11 +13,11 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import aclosing
-from typing import Any, Generic, NoReturn, Protocol, Self
+from typing import Any, NoReturn, Protocol, Self
 
 import grpc
 
-from quorumq.channel import CallFailed, Kind, Method, Q, R, RequestStream, ResponseStream
+from quorumq.channel import CallFailed, Kind, Method, RequestStream, ResponseStream
 from quorumq.errors import Metadata
 from quorumq.tasks import Tasks
 
@@ -186,7 +186,7 @@ class InProcessChannel:
         if round_trip_s > timeout_s or self._network.server(self._endpoint) is None:
             raise self._no_connection()
 
-    async def unary(self, method: Method[Q, R], request: Q, *, timeout_s: float) -> R:
+    async def unary[Q, R](self, method: Method[Q, R], request: Q, *, timeout_s: float) -> R:
         call = self._begin(method, timeout_s)
         try:
             async with asyncio.timeout(timeout_s):
@@ -202,13 +202,13 @@ class InProcessChannel:
             raise CallFailed(grpc.StatusCode.INTERNAL, "the handler gave no answer")
         return method.decode_response(answer)
 
-    def server_stream(self, method: Method[Q, R], request: Q) -> ResponseStream[R]:
+    def server_stream[Q, R](self, method: Method[Q, R], request: Q) -> ResponseStream[R]:
         call = self._begin(method, None)
         call.requests.put_nowait(method.encode_request(request))
         call.requests.end()
         return _Stream(call, method, self._calls)
 
-    def bidi_stream(self, method: Method[Q, R]) -> RequestStream[Q, R]:
+    def bidi_stream[Q, R](self, method: Method[Q, R]) -> RequestStream[Q, R]:
         return _Stream(self._begin(method, None), method, self._calls)
 
     async def close(self) -> None:
@@ -267,7 +267,7 @@ class _Call:
             self.task.cancel()
 
 
-class _Stream(Generic[Q, R]):
+class _Stream[Q, R]:
     def __init__(self, call: _Call, method: Method[Q, R], calls: dict[_Call, None]) -> None:
         self._call = call
         self._method = method
@@ -378,7 +378,7 @@ class _Pipe:
                 waiter.set_result(None)
 
 
-class _Requests(Generic[Q]):
+class _Requests[Q]:
     """What a handler iterates over. No generator: one left half-way is finalised by the garbage
     collector, at a moment that differs from run to run."""
 

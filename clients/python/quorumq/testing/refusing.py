@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from typing import TypeVar
 
 from google.protobuf.message import Message
 
@@ -12,8 +11,6 @@ from quorumq.checking import YEAR_MS
 from quorumq.consumed import EXTEND_MS_MAX, EXTEND_MS_MIN, LETTER_HEADERS_MAX
 from quorumq.testing.tables import BrokerRefusal
 from quorumq.v1 import admin_pb2, messaging_pb2, records_pb2
-
-T = TypeVar("T")
 
 _NAME = r"[A-Za-z0-9._-]{1,200}"
 _CONSUMER_NAME_BYTES_MAX = 200
@@ -50,7 +47,7 @@ def full_name(topic: str) -> str:
     return full
 
 
-def one_of(partitions: Sequence[T], number: int) -> T:
+def one_of[T](partitions: Sequence[T], number: int) -> T:
     """What there is of the partition that a request names."""
     if number >= len(partitions):
         message = f"there are partitions 0 to {len(partitions) - 1}, not {number}"

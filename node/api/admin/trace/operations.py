@@ -92,7 +92,7 @@ class TraceOperations:
         def find_leader(subscription_id: str) -> QueueLeader | None:
             try:
                 return self.find_queue(local.group_id, subscription_id)
-            except (RequestRefused, NotLeader):
+            except RequestRefused, NotLeader:
                 return None
 
         now_ms = local.store.stamp().wall_time_ms

@@ -7,7 +7,7 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from math import inf
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from node.api.auth.credentials import Password
 from node.api.auth.permissions import AuthMethod, Principal
@@ -35,11 +35,7 @@ class Watched(Protocol):
     async def probe(self) -> None: ...
 
 
-P_co = TypeVar("P_co", bound=Watched, covariant=True)
-T = TypeVar("T")
-
-
-class ProviderCalls(Generic[P_co]):
+class ProviderCalls[P_co: Watched]:
     """Lets CALLS_MAX calls run at a time, in order of arrival.
 
     A failed call keeps its turn for a further second, so clients that retry cannot flood a provider
@@ -76,7 +72,7 @@ class ProviderCalls(Generic[P_co]):
         """Must be called within a `turn`. Raises LoginDenied or ProviderFailed."""
         return await self.run(self.provider.log_in(credentials, ignore))
 
-    async def run(self, check: Awaitable[T]) -> T:
+    async def run[T](self, check: Awaitable[T]) -> T:
         """Awaits a call that checks a login, and counts its outcome. Must be called within a
         `turn`. Raises LoginDenied or ProviderFailed."""
         try:
@@ -161,7 +157,7 @@ def _contained() -> Iterator[None]:
     """Keeps an answer that a library does not expect from ending the node's tasks."""
     try:
         yield
-    except (LoginDenied, ProviderFailed):
+    except LoginDenied, ProviderFailed:
         raise
     except Exception as error:  # Its text may quote a password.
         raise ProviderFailed(f"the call ended with {type(error).__name__}") from None

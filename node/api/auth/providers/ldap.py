@@ -11,7 +11,6 @@ import asyncio
 import re
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
-from typing import TypeVar
 
 from sansldap import (
     FilterAnd,
@@ -41,8 +40,6 @@ from node.api.auth.providers.provider import (
 )
 from node.base.background.weak import ignore
 from node.base.config.login_checks import USER_NAME_VARIABLE
-
-T = TypeVar("T")
 
 _NO_ATTRIBUTES = "1.1"  # RFC 4511, 4.5.1.8
 _FIRST_VALUE = re.compile(rb"[^=]*=((?:\\.|[^\\,+])*)", re.DOTALL)
@@ -91,7 +88,7 @@ class LdapProvider:
 
         await self._on_any_server(bind, ignore)
 
-    async def _on_any_server(
+    async def _on_any_server[T](
         self, work: Callable[[LdapConnection], Awaitable[T]], trace: Trace
     ) -> T:
         failures = []
@@ -107,7 +104,7 @@ class LdapProvider:
             self._servers.append(url)
         raise ProviderFailed("; ".join(sorted(failures)))
 
-    async def _on_server(
+    async def _on_server[T](
         self, url: str, work: Callable[[LdapConnection], Awaitable[T]], trace: Trace
     ) -> T:
         idle = self._idle[url]

@@ -12,15 +12,13 @@ import ssl
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 from urllib.parse import urlsplit
 
 import sansldap
 from sansldap import LDAPResultCode, SearchResultEntry
 
 from node.api.auth.providers.provider import ProviderFailed
-
-M = TypeVar("M", bound=sansldap.LDAPMessage)
 
 RECEIVED_BYTES_MAX = 256 << 10  # for one login
 _READ_BYTES = 8 << 10
@@ -166,7 +164,7 @@ class LdapConnection:
             raise ProviderFailed("the server closed the connection")
         self._transport.write(self._client.data_to_send())
 
-    async def _expect(self, kind: type[M]) -> M:
+    async def _expect[M: sansldap.LDAPMessage](self, kind: type[M]) -> M:
         message = await self._receive()
         if not isinstance(message, kind):
             raise ProviderFailed("the answer does not match the request")

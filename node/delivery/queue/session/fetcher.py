@@ -25,7 +25,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mappin
 from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from cluster.tasks import TaskGroupClosing
 from node.base.background.timing import wait_at_most
@@ -53,8 +53,6 @@ from node.partition.queues.update import SettlementOutcome
 from node.store.metadata.topics.model import Topic
 from node.v1 import consume_pb2 as own
 from node.v1 import wire_pb2 as wire
-
-T = TypeVar("T")
 
 HELD_RANGES_MAX = 10_000  # A fetcher that holds this many is leased no more.
 LEASED_PARTITIONS_MAX = 32  # in one fetch
@@ -468,7 +466,7 @@ class QueueFetcher:
 
         return self._start(ask_all(holding, release), "release") if holding else None
 
-    def _start(self, work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T] | None:
+    def _start[T](self, work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T] | None:
         """Starts a background task, or returns None if the node is stopping."""
         with suppress(TaskGroupClosing):
             return self.pulls.tasks.start(work, name=f"fetcher's {name}")

@@ -50,7 +50,7 @@ class PartitionPulls:
         """Pulls from one partition, for a caller that does not repeat the request."""
         try:
             leased = await self.router.ask(group_id, self.pull, request, deadline)
-        except (asyncio.CancelledError, RequestRefused):
+        except asyncio.CancelledError, RequestRefused:
             self.start_release(group_id, request.consumer)
             raise
         if request.consumer.subscription_id in self.pauses.unrestricted:

@@ -215,7 +215,7 @@ async def leftovers(
     selections: list[Selection],
     source_has: Callable[[str, Any], bool],
     keeps_user: Callable[[str], bool],
-) -> AsyncGenerator[list[tuple[str, Any]], None]:
+) -> AsyncGenerator[list[tuple[str, Any]]]:
     """Yields pages of the keys and rows that this cluster once gave to the source, and that the
     source now lacks.
 

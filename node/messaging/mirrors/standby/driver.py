@@ -75,7 +75,7 @@ class StandbyDriver:
         async with SourceLink(run, self._connect) as link:
             return await _stored_id(link, await _identified(run, link))
 
-    async def plan(self, run: MirrorRun) -> AsyncGenerator[MirrorPlanItem, None]:
+    async def plan(self, run: MirrorRun) -> AsyncGenerator[MirrorPlanItem]:
         """Yields the source's rows with their conflicts, and then the leftovers."""
         catalog = run.context.catalog
         listed = dict[str, Any]()
@@ -400,9 +400,7 @@ async def _wait_for_restart() -> NoReturn:
     await asyncio.Future[NoReturn]()
 
 
-async def _listing(
-    run: MirrorRun, link: SourceLink
-) -> AsyncGenerator[pb.ReadCatalogResponse, None]:
+async def _listing(run: MirrorRun, link: SourceLink) -> AsyncGenerator[pb.ReadCatalogResponse]:
     request = pb.ReadCatalogRequest(config=_selection(run), scan_after=pb.ScanPosition())
     while request.HasField("scan_after"):
         response = await link.call_any(READ_CATALOG, request)

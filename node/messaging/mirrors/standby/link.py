@@ -20,7 +20,7 @@ from node.messaging.mirrors.run import MirrorRun, SourceError
 from node.store.metadata.catalog_access import shown
 from node.store.metadata.mirrors.model import StoredMirror
 from node.v1 import mirror_feed_pb2 as pb
-from quorumq.channel import CallFailed, Channel, Method, Q, R
+from quorumq.channel import CallFailed, Channel, Method
 from quorumq.errors import from_status
 from quorumq.grpc_channel import GrpcChannel
 from quorumq.v1.mirrors_pb2 import MirrorConfig, MirrorSecrets
@@ -112,7 +112,7 @@ class SourceLink:
         """Returns for how long nothing has arrived on the stream of pulls."""
         return int((asyncio.get_running_loop().time() - self._pulls.heard_at) * 1000)
 
-    async def call(self, method: Method[Q, R], request: Q, timeout_s: float = CALL_S) -> R:
+    async def call[Q, R](self, method: Method[Q, R], request: Q, timeout_s: float = CALL_S) -> R:
         endpoint, channel = self._channel()
         try:
             if endpoint not in self._connected:  # This also finds out whether TLS is to blame.
@@ -122,7 +122,7 @@ class SourceLink:
         except CallFailed as failure:
             raise self._failed(endpoint, failure) from failure
 
-    async def call_any(self, method: Method[Q, R], request: Q) -> R:
+    async def call_any[Q, R](self, method: Method[Q, R], request: Q) -> R:
         """Works like `call`, but tries each node once."""
         untried = iter(self.endpoints[1:])  # This only counts attempts; `call` picks the node.
 

@@ -24,7 +24,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
-from typing import Any, TypeVarTuple
+from typing import Any
 
 from cluster.api import NotLeader
 from cluster.tasks import TaskGroup, TaskGroupClosing
@@ -38,7 +38,6 @@ from node.v1 import mqtt_owners_pb2 as pb
 
 logger = logging.getLogger(__name__)
 
-A = TypeVarTuple("A")
 
 # A claim of up to this size always has room. Larger ones share a budget in each coordinator.
 SMALL_CLAIM_BYTES = 2 << 10
@@ -381,7 +380,7 @@ class CoordinatorTerm:
 
     # Duties
 
-    def _start(self, duty: Callable[[*A], Coroutine[Any, Any, None]], *args: *A) -> None:
+    def _start[*A](self, duty: Callable[[*A], Coroutine[Any, Any, None]], *args: *A) -> None:
         with suppress(TaskGroupClosing):
             self._tasks.start(duty(*args), name="duty")
 

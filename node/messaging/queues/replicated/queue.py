@@ -37,7 +37,6 @@ from node.store.metadata.topics import queue_settings, subscription_settings
 from node.store.metadata.topics.model import namespace_of
 from node.store.shared.openings import expires_while_parked
 from node.v1.consume_pb2 import CountQueueRequest
-from quorumq.channel import Q, R
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.admin_pb2 import PLACEMENT_SHARED
 
@@ -356,7 +355,7 @@ class ReplicatedQueue:
         info.MergeFrom(total_counts(counts))
         return info
 
-    async def _ask(
+    async def _ask[Q, R](
         self, operation: PartitionOperation[Q, R], request: Q, call: Call, deadline: Deadline
     ) -> list[R] | None:
         """Returns the answer of each partition, or None if the queue has been deleted."""

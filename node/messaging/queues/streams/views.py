@@ -25,7 +25,6 @@ from node.store.replica.open_transactions import blocking_transaction
 from node.store.replica.store import PartitionStore
 from node.v1 import consume_pb2 as own
 from node.v1.queue_counts_pb2 import StreamConsumerCounts
-from quorumq.channel import Q, R
 from quorumq.v1.queues_pb2 import QueueInfo
 
 _CONSUMERS = peer_method("stream.consumers", own.StreamConsumersRequest, QueueInfo)
@@ -88,7 +87,7 @@ class StreamViews:
             total.update(dict(answer.consumers))
         return total
 
-    async def _ask_peers(
+    async def _ask_peers[Q, R](
         self, method: PeerMethod[Q, R], request: Q, deadline: Deadline
     ) -> list[R | None]:
         """Returns the answer of each reachable node, or None in its place if it is late."""

@@ -314,7 +314,7 @@ def _attributes_of(record: pb.Record, details: dict[str, Any]) -> _Attributes:
         try:
             value = given.get("StringValue") or base64.b64decode(given["BinaryValue"])
             attributes[name] = given["DataType"], value
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             continue
     return attributes
 

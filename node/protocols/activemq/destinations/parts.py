@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.api.broker import BrokerApi
@@ -18,8 +18,6 @@ from node.base.background.timing import RETRY_S, retry
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations.errors import error_of
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,14 +32,14 @@ class ClientParts:
     owner: QueueOwner
     random_bytes: Callable[[int], bytes]
 
-    def start(self, work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T] | None:
+    def start[T](self, work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T] | None:
         """Returns None if the server is closing. The work must not raise."""
         try:
             return self.tasks.start(work, name=name)
         except TaskGroupClosing:
             return None
 
-    async def retrying(self, call: Callable[[RequestContext], Awaitable[T]]) -> T:
+    async def retrying[T](self, call: Callable[[RequestContext], Awaitable[T]]) -> T:
         """Repeats an idempotent call during an election, since these clients would not."""
 
         def may_retry(refused: RequestRefused) -> bool:
@@ -56,7 +54,7 @@ class ClientParts:
             pause_s=lambda refused, _: max(RETRY_S, refused.error.retry_after_ms / 1000),
         )
 
-    async def pages(
+    async def pages[T](
         self, list_page: Callable[[Any, RequestContext], Awaitable[T]], request: Any
     ) -> AsyncIterator[T]:
         """Yields each page of a listing. It modifies the request's page token."""

@@ -111,7 +111,7 @@ class Sender:
             return self._route(send, message.exchange, publisher)
         try:
             copies = self._targets.known(message.destination, self._context)
-        except (DestinationError, RequestRefused):
+        except DestinationError, RequestRefused:
             copies = None  # The slow path tries again, and reports the error.
         if not copies or not all(publisher.may_send(copy.target.route) for copy in copies):
             return self._send_slowly(send)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import fields
 from functools import cache
 from struct import Struct
-from typing import Any, NamedTuple, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
 
 from node.protocols.activemq.openwire import commands as c
 from node.protocols.activemq.openwire.encoding import (
@@ -37,8 +37,6 @@ STRUCTURES: dict[int, type[c.Structure]] = {
 # The size, the type, the command id, `wants_response` and the correlation id.
 _RESPONSE = Struct(">ibi?i")
 
-S = TypeVar("S", bound=c.Structure)
-
 
 class _FieldCodec(NamedTuple):
     read: Callable[[WireReader, int], Any]  # The second argument is the depth.
@@ -54,7 +52,7 @@ def decode_frame(payload: bytes) -> c.Structure:
     return structure
 
 
-def read_nested(reader: WireReader, expected: type[S]) -> S | None:
+def read_nested[S: c.Structure](reader: WireReader, expected: type[S]) -> S | None:
     """Raises MalformedFrame."""
     return _read_structure(reader, (expected,), 1) if reader.flag() else None
 

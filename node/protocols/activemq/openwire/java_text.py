@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from typing import AnyStr
 
 from node.base.work.steps import Steps
 
@@ -70,9 +69,9 @@ def from_utf8(data: bytes) -> bytes:
     return encode_java(text)
 
 
-def converted(
-    data: bytes, convert: Callable[[bytes], AnyStr], start: int = 0
-) -> Steps[list[AnyStr]]:
+def converted[T: (str, bytes)](
+    data: bytes, convert: Callable[[bytes], T], start: int = 0
+) -> Steps[list[T]]:
     """Applies one of this module's functions to a long text piece by piece."""
     pieces = []
     while start < len(data):

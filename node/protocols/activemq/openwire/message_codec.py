@@ -13,7 +13,7 @@ import struct
 from collections.abc import Callable
 from functools import lru_cache
 from struct import Struct
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from node.base.work.steps import Steps
 from node.protocols.activemq.destinations.destination import Destination
@@ -66,10 +66,8 @@ _SINGLE_ACK_END = Struct(">qix")  # the tag, the count, and no poison cause
 _DISPATCH_HEAD = Struct(">ib5x")  # the size, the type, and _NO_COMMAND
 _COPIED_BYTES_MAX = 1 << 20  # A larger frame is copied in two steps.
 
-H = TypeVar("H")
 
-
-class HeadCache(Generic[H]):
+class HeadCache[H]:
     """Remembers decoded heads. No head is the beginning of another, so equal bytes suffice."""
 
     def __init__(self, decode: Callable[[WireReader], H]) -> None:
@@ -160,7 +158,7 @@ def read_message(
         reader.at = at + 9  # after the timestamp, and the byte that says whether a type follows
         if frame[at + 8]:
             message.type = reader.utf()
-    except (struct.error, IndexError):
+    except struct.error, IndexError:
         raise MalformedFrame("a message ends early") from None
     content = reader.byte_array()
     properties = reader.byte_array()
@@ -309,7 +307,7 @@ def read_ack(frame: bytes, at: int) -> tuple[int, MessageRef | None, MessageRef 
         last, at = _read_reference(frame, at)
         (count,) = INT.unpack_from(frame, at)
         has_cause = frame[at + 4]
-    except (struct.error, IndexError):
+    except struct.error, IndexError:
         raise MalformedFrame("an acknowledgement ends early") from None
     cause = read_throwable(WireReader(frame, at + 4)) if has_cause else None
     return ack_type, first, last, count, f"{cause.class_name}: {cause.message}" if cause else ""

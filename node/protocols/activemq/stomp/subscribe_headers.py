@@ -119,7 +119,7 @@ def _with_activemq_options(options: SubscribeOptions, frame: Frame) -> Subscribe
                 if name == "selector":
                     admit_selector(text)
                 options = with_options(options, {header: text}, _ACTIVEMQ)
-            except (ValueError, SelectorError):
+            except ValueError, SelectorError:
                 options = _ignoring(options, header)
     return options
 

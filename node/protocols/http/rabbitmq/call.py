@@ -6,7 +6,7 @@ import asyncio
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar
+from typing import Any
 
 from node.api.broker import BrokerApi
 from node.api.context import RequestContext
@@ -23,8 +23,6 @@ from node.protocols.http.server import HttpServer
 from quorumq.errors import QuorumqError
 from quorumq.v1.policies_pb2 import ListPoliciesRequest, Policy
 from quorumq.v1.queues_pb2 import ListQueuesRequest, QueueInfo
-
-T = TypeVar("T")
 
 ITEM_BYTES = 300  # This estimates the JSON of one list item.
 QUEUES_MAX = 10_000
@@ -141,7 +139,7 @@ class ManagementCall:
         request = ListPoliciesRequest(**self.scope)
         return await self.all_pages(self.api.policies.list_policies, request, "policies")
 
-    async def convert(self, count: int, work: Callable[[], T]) -> T:
+    async def convert[T](self, count: int, work: Callable[[], T]) -> T:
         """Runs work on `count` items, in a thread if it would hold up the event loop."""
         return await self.exchange.convert(count * ITEM_BYTES, work)
 

@@ -12,7 +12,7 @@ from node.api.rpc_calls import api_call
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from quorumq.admin import Admin
-from quorumq.channel import Method, Q, R
+from quorumq.channel import Method
 from quorumq.connection import Connection
 from quorumq.errors import from_message
 from quorumq.mqtt import Mqtt
@@ -47,7 +47,7 @@ class _LocalConnection:
         self._api = api
         self._context = context
 
-    async def call(self, method: Method[Q, R], request: Q, *, timeout_s: float) -> R:
+    async def call[Q, R](self, method: Method[Q, R], request: Q, *, timeout_s: float) -> R:
         """Raises a QuorumqError whose cause is the RequestRefused."""
         serve = api_call(self._api, method.path)
         deadline = Deadline(self._retry_s)

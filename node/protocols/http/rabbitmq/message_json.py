@@ -54,7 +54,7 @@ def _encoded_headers(table: object, path: str) -> bytes:
         raise bad_request(path, "must be an object")
     try:
         encoded = encode_fields(table)
-    except (ValueError, OverflowError, struct.error):
+    except ValueError, OverflowError, struct.error:
         raise bad_request(path, "has a name or a value that AMQP cannot encode") from None
     if within_frame([encoded]) != encoded:
         raise bad_request(path, "must fit into an AMQP frame")

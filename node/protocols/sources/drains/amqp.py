@@ -11,7 +11,7 @@ import hashlib
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import asynccontextmanager
-from typing import TypeVar, cast
+from typing import cast
 
 from node.api.broker import BrokerApi
 from node.api.mirrors.queue_sink import own_context, refuse_own_cluster
@@ -50,7 +50,6 @@ _TOPOLOGY_INTERVAL_S = 30.0
 _COUNT_INTERVAL_S = 1.0
 # Quorum queues add these to a message that has returned, even if only a drain has held it.
 _DELIVERY_COUNTS = (b"x-delivery-count", b"x-acquired-count")
-M = TypeVar("M", bound=AmqpMethod)
 
 _CHANNEL = 1
 _CONNECTION_CHANNEL = 0
@@ -67,12 +66,14 @@ class AmqpConnection(SourceConnection[AmqpMethod | PartialMessage]):
     def tell(self, method: AmqpMethod, channel: int = _CHANNEL) -> None:
         self.send(method_frame(channel, method))
 
-    async def call(self, method: AmqpMethod, reply: type[M], channel: int = _CHANNEL) -> M:
+    async def call[M: AmqpMethod](
+        self, method: AmqpMethod, reply: type[M], channel: int = _CHANNEL
+    ) -> M:
         """Discards the deliveries that precede the reply."""
         self.tell(method, channel)
         return await self._expect(reply)
 
-    async def _expect(self, reply: type[M]) -> M:
+    async def _expect[M: AmqpMethod](self, reply: type[M]) -> M:
         while True:
             frame = await self.answer()
             if isinstance(frame, reply):
@@ -175,7 +176,7 @@ class _Rabbitmq(SourceBroker):
     async def queues(self) -> list[SourceQueue]:
         return await self._management.queues()
 
-    async def plan(self) -> AsyncGenerator[MirrorPlanItem, None]:
+    async def plan(self) -> AsyncGenerator[MirrorPlanItem]:
         queues = await self.queues()
         definitions = await self._management.definitions()
         topology = await self._import_topology(

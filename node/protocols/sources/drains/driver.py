@@ -54,7 +54,7 @@ class DrainDriver:
             await broker.queues()
         return ""
 
-    async def plan(self, run: MirrorRun) -> AsyncGenerator[MirrorPlanItem, None]:
+    async def plan(self, run: MirrorRun) -> AsyncGenerator[MirrorPlanItem]:
         with self._broker(run) as broker:
             async with aclosing(broker.plan()) as items:
                 async for item in items:

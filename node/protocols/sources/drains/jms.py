@@ -28,7 +28,7 @@ from node.protocols.activemq.destinations.naming import SCHEDULER, members_of
 from node.protocols.activemq.destinations.records import record_of
 from node.protocols.activemq.destinations.targets import SendTargets
 from node.protocols.sources.drains.model import QueueReader, SourceBroker, SourceQueue, TakenMessage
-from node.protocols.sources.drains.transport import F, SourceConnection
+from node.protocols.sources.drains.transport import SourceConnection
 from quorumq.v1.mirrors_pb2 import MirrorPlanItem
 
 BROWSED_MAX = 200
@@ -38,7 +38,7 @@ _BROWSERS_MAX = 8
 _GENERATED_ID = re.compile(r"ID:.+:-?[0-9]+:-?[0-9]+:[0-9]+")
 
 
-class JmsConnection(SourceConnection[F], QueueReader):
+class JmsConnection[F](SourceConnection[F], QueueReader):
     """A connection for one purpose: to list destinations, to browse a queue, or to consume it.
 
     `waiting` stays 0, because ActiveMQ does not tell its clients the length of a queue.
@@ -99,7 +99,7 @@ class Activemq(SourceBroker):
         selected = filter(self.run.selection.has_name, sorted(set(names)))
         return [SourceQueue(name, blocker=_name_blocker(name)) for name in selected]
 
-    async def plan(self) -> AsyncGenerator[MirrorPlanItem, None]:
+    async def plan(self) -> AsyncGenerator[MirrorPlanItem]:
         for queue in await ask_all(await self.queues(), self._examined, at_once=_BROWSERS_MAX):
             assert not isinstance(queue, RequestRefused)
             yield queue.plan_item()

@@ -129,7 +129,7 @@ class SourceBroker(ABC):
         """Returns the queues that the mirror selects."""
 
     @abstractmethod
-    def plan(self) -> AsyncGenerator[MirrorPlanItem, None]:
+    def plan(self) -> AsyncGenerator[MirrorPlanItem]:
         """Yields what a dry run shows."""
 
     async def backlog(self, queue: SourceQueue) -> Backlog:

@@ -132,7 +132,7 @@ class _Sqs(SourceBroker):
         self._urls = {url.rpartition("/")[2]: url for url in urls}
         return [SourceQueue(name) for name in self._urls if self.run.selection.has_name(name)]
 
-    async def plan(self) -> AsyncGenerator[MirrorPlanItem, None]:
+    async def plan(self) -> AsyncGenerator[MirrorPlanItem]:
         queues = await self.queues()
         async with http_session(self.tls) as session:
             found = await ask_each(queues, lambda queue: self.attributes(session, queue.name))

@@ -9,7 +9,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
-from typing import Any, ClassVar, Generic, NamedTuple, Self, TypeVar
+from typing import Any, ClassVar, NamedTuple, Self
 
 import aiohttp
 
@@ -28,10 +28,8 @@ _AHEAD_BYTES_MAX = 16 << 20
 _RESPONSE_BYTES_MAX = 256 << 20
 _QUICK_JSON_BYTES = 256 << 10
 
-F = TypeVar("F")
 
-
-class SourceConnection(ABC, Generic[F]):
+class SourceConnection[F](ABC):
     """Speaks a protocol whose frames have the type F. Its methods raise SourceError.
 
     `opened` connects, logs in and starts the heartbeats, and logs out at its exit. A subclass

@@ -49,7 +49,7 @@ class KafkaSource:
             await SourceTopics(run, brokers).read()
         return ""
 
-    async def plan(self, run: MirrorRun) -> AsyncGenerator[MirrorPlanItem, None]:
+    async def plan(self, run: MirrorRun) -> AsyncGenerator[MirrorPlanItem]:
         with closing(Brokers(run)) as brokers:
             topics = SourceTopics(run, brokers)
             await topics.read()

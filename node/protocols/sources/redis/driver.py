@@ -60,7 +60,7 @@ class RedisSource:
             await mirror.link.call("SCAN", 0, "COUNT", 1, "TYPE", "stream")
         return ""
 
-    async def plan(self, run: MirrorRun) -> AsyncGenerator[pb.MirrorPlanItem, None]:
+    async def plan(self, run: MirrorRun) -> AsyncGenerator[pb.MirrorPlanItem]:
         async with self._connected(run) as mirror, aclosing(plan_items(mirror)) as items:
             async for item in items:
                 yield item
@@ -92,7 +92,7 @@ def _record_bytes_max(config: pb.MirrorConfig) -> int:
     return int(value)
 
 
-async def plan_items(mirror: RedisMirror) -> AsyncGenerator[MirrorPlanItem, None]:
+async def plan_items(mirror: RedisMirror) -> AsyncGenerator[MirrorPlanItem]:
     """Yields the items of a dry run. A long plan is cut off, so keys that cannot be copied because
     of their type come first."""
     link = mirror.link

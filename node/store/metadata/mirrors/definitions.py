@@ -98,7 +98,7 @@ def may_change(tables: MirrorTables, mirror: StoredMirror, row: object) -> bool:
 def _topics_of_group(row: StoredObject) -> list[str]:
     try:
         return list(GroupRecord.FromString(zlib.decompress(row.value)).topics)
-    except (zlib.error, DecodeError):  # The source's values are not checked.
+    except zlib.error, DecodeError:  # The source's values are not checked.
         return []
 
 

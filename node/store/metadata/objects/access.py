@@ -11,10 +11,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from cluster.api import RandomSource
-from cluster.controller.commands import CatalogCommand, Done
+from cluster.controller.commands import CatalogCommand, CatalogReply, Done
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
-from node.store.metadata.catalog_access import CatalogAccess, R
+from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.objects import commands as o
 from node.store.metadata.objects.model import StoredObject
 from node.store.metadata.topics.model import NUMBER_MAX
@@ -84,7 +84,7 @@ class CatalogObjects:
 
         return await self._command(make, Done, deadline) is not None
 
-    async def _command(
+    async def _command[R: CatalogReply](
         self, make: Callable[[], CatalogCommand | None], reply_type: type[R], deadline: Deadline
     ) -> R | None:
         try:

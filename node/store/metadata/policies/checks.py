@@ -62,5 +62,5 @@ def check_policy(policy: pb.Policy) -> None:
 def _is_small_object(text: str) -> bool:
     try:
         return len(text.encode()) <= IGNORED_KEYS_BYTES_MAX and isinstance(json.loads(text), dict)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False

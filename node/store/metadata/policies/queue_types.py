@@ -104,7 +104,7 @@ def untyped_keys(policy: pb.Policy) -> dict[str, Any]:
     """Returns the part of a RabbitMQ definition that the policy's settings do not reproduce."""
     try:
         keys = json.loads(policy.ignored_keys_json or "{}")
-    except (ValueError, RecursionError):  # Only a restore can store an unchecked value.
+    except ValueError, RecursionError:  # Only a restore can store an unchecked value.
         return {}
     return keys if isinstance(keys, dict) else {}
 

@@ -112,7 +112,7 @@ class FilterIndex:
 
     def find(
         self, namespace: str, kind: FilterKind, name: str, found: list[str]
-    ) -> Generator[None, None, None]:
+    ) -> Generator[None]:
         """Adds the filters that match a topic name to `found`. A long search yields, so that the
         caller can pause. The catalog may change during a pause."""
         root = b"f" + namespace.encode() + kind.value
@@ -318,7 +318,7 @@ def session_owner(value: bytes) -> str:
         return ""
     try:
         return QueueDefinition.FromString(value).attributes.get(OWNER_ATTRIBUTE, b"").decode()
-    except (DecodeError, UnicodeDecodeError):
+    except DecodeError, UnicodeDecodeError:
         return ""
 
 

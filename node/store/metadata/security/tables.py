@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TypeVar
 
 from cluster import features
 from cluster.controller.table import Table
@@ -17,8 +16,6 @@ from node.store.metadata.security.model import (
     StoredUser,
 )
 from node.store.metadata.topics.tables import TopicTables
-
-Row = TypeVar("Row")
 
 _HTTP_TAG_PREFIX = "group:http:"
 
@@ -117,5 +114,5 @@ class SecurityTables(TopicTables):
         return dedicated + self.shared.count_in(namespace)
 
 
-def _by_number(rows: Mapping[int, Row]) -> list[Row]:
+def _by_number[Row](rows: Mapping[int, Row]) -> list[Row]:
     return [rows[number] for number in sorted(rows)]

@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Collection
 from copy import deepcopy
 from dataclasses import dataclass
-from typing import TypeVar
 
 from quorumq.v1.admin_pb2 import SubscriptionConfig
 from quorumq.v1.policies_pb2 import PolicySettings
@@ -31,7 +30,6 @@ _RANGES = {
 }
 
 WithControls = SubscriptionConfig | PolicySettings
-C = TypeVar("C", SubscriptionConfig, PolicySettings)
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +84,7 @@ def drop_former_pause_end(altered: SubscriptionConfig, changed: Collection[str])
         altered.ClearField("paused_until_ms")
 
 
-def with_kept_controls(wanted: C, current: C) -> C:
+def with_kept_controls[C: (SubscriptionConfig, PolicySettings)](wanted: C, current: C) -> C:
     """Returns the settings that result if a definitions file with `wanted` is applied.
 
     A deploy must not undo what an operator has done during an incident. The rate limit therefore

@@ -26,7 +26,7 @@ def check_arguments(text: str, bytes_max: int = ARGUMENTS_BYTES_MAX) -> None:
         raise bad_config(field, f"is longer than {bytes_max} bytes")
     try:
         is_object = isinstance(json.loads(text), dict)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         is_object = False
     if not is_object:
         raise bad_config(field, "must be a JSON object")

@@ -110,7 +110,7 @@ async def _as_member(world, member, call):
     try:
         async with asyncio.timeout(3):  # A node that crashes never answers.
             await call()
-    except (GroupRefused, RequestRefused, TimeoutError):
+    except GroupRefused, RequestRefused, TimeoutError:
         raise _GaveUp from None
     except TaskGroupClosing:  # Unlike a request on a connection, a direct call outlives its node.
         if node.is_listening and node.runs == run:

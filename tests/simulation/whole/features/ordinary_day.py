@@ -282,7 +282,7 @@ class _Day:
             restarts = self._restarts if self._are_all_running else None
             try:
                 listed = await node.http.call(self._cluster.new_peer(), "GET /api/queues")
-            except (ConnectionError, ports.HttpFailure):
+            except ConnectionError, ports.HttpFailure:
                 if run == self._around.run_of(node.node_id):
                     raise
                 continue

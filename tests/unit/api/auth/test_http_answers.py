@@ -68,7 +68,7 @@ async def test_only_a_complete_allow_logs_in(seed):
                     (await provider.log_in(Password("ada", f"secret {number}"), print)).groups
                 )
                 logins += 1
-            except (LoginDenied, ProviderFailed):
+            except LoginDenied, ProviderFailed:
                 groups = None
             assert groups == expected, response
     assert 20 < logins < 80

@@ -79,7 +79,7 @@ async def groups_from(directory, settings):
         provider = provider_with(settings | {"ldap_servers": url})
         try:
             return (await provider.log_in(Password("alice", "secret"), print)).groups
-        except (LoginDenied, ProviderFailed):
+        except LoginDenied, ProviderFailed:
             return None
 
 

@@ -65,7 +65,7 @@ def test_the_literal_start_changes_no_result(pieces, name):
     text = "".join(pieces)
     try:
         expected, pattern = re.compile(text), NamePattern(text)
-    except (re.error, ValueError):
+    except re.error, ValueError:
         return
     assert pattern.occurs_in(name) == bool(expected.search(name))
 

@@ -200,7 +200,7 @@ def test_bytes_of_another_kind_are_refused_by_type(data: bytes) -> None:
     for damaged in (data, b"\x0d" + len(data).to_bytes(4, "little") + data):
         try:
             command = codec.decode(damaged)
-        except (codec.UnknownCommand, NewerMachineVersion):
+        except codec.UnknownCommand, NewerMachineVersion:
             continue
         assert codec.decode(codec.encode(command)) == command
 
