@@ -32,10 +32,10 @@ TRANSACTIONS = (
             ),
             Change(
                 _DRIVER,
-                "        self._proposing[command.key] += 1\n",
-                "        self._proposing[command.key] += 1\n"
-                "        if local.store.machine.coordinator.due_ms.get(command.key) != 0:\n"
-                "            self._terms[command.key] = local.store.leader_term\n",
+                "            reply = await propose(local, _stamped(local, command))\n",
+                "            if local.store.machine.coordinator.due_ms.get(command.key) != 0:\n"
+                "                self._terms[command.key] = local.store.leader_term\n"
+                "            reply = await propose(local, _stamped(local, command))\n",
             ),
             Change(
                 _DRIVER,

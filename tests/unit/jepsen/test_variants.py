@@ -22,6 +22,6 @@ def test_each_variant_can_be_made(variant: Variant, tmp_path: Path) -> None:
     change(variant, tmp_path)
 
     # A variant with a syntax error or an undefined name would crash instead of showing its bug.
-    command = [find_ruff_bin(), "check", "--isolated", "--target-version=py311", "--select=F821"]
+    command = [find_ruff_bin(), "check", "--isolated", "--target-version=py314", "--select=F821"]
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout
