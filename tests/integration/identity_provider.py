@@ -158,7 +158,7 @@ class IdentityProvider:
         }
 
     def _signed(self, claims):
-        return jwt.encode(claims, self.signing_key, "EdDSA", {"kid": "key"})
+        return jwt.encode(claims, jwt.Key.load(self.signing_key, "EdDSA"), headers={"kid": "key"})
 
 
 def _client_of(request, form):

@@ -38,7 +38,8 @@ def signed(algorithm="ES256", *, key=None, kid=None, **changes):
     claims = {"iss": ISSUER, "aud": AUDIENCE, "sub": "app", "exp": time.time() + 600, **changes}
     claims = {name: value for name, value in claims.items() if value is not None}
     headers = {"kid": kid or algorithm}
-    return jwt.encode(claims, key or KEYS.get(algorithm), algorithm, headers)
+    key = key or KEYS.get(algorithm)
+    return jwt.encode(claims, key and jwt.Key.load(key, algorithm), algorithm, headers)
 
 
 class KeySetHandler(BaseHTTPRequestHandler):

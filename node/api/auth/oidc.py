@@ -198,7 +198,7 @@ class OidcVerifier:
             raise jwt.InvalidAlgorithmError("its signature algorithm is not that of its key")
         return _ClaimsDecoder().decode(
             token,
-            jwt.PyJWK(key, algorithm).key,
+            jwt.Key.load(jwt.PyJWK(key, algorithm).key, algorithm),
             algorithms=[algorithm],
             audience=audience,
             issuer=self._options.issuer,

@@ -19,9 +19,8 @@ KEYS = {name: Ed25519PrivateKey.generate() for name in ("old", "new")}
 
 def token(name, **changes):
     claims = {"iss": "issuer", "aud": "broker", "sub": "app", "exp": time.time() + 600}
-    return jwt.PyJWS().encode(
-        json.dumps(claims | changes).encode(), KEYS[name], "EdDSA", {"kid": name}
-    )
+    key = jwt.Key.load(KEYS[name], "EdDSA")
+    return jwt.PyJWS().encode(json.dumps(claims | changes).encode(), key, headers={"kid": name})
 
 
 def publish(path, name):
