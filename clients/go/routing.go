@@ -149,7 +149,7 @@ func (r Routing) PurgeQueue(ctx context.Context, name string, force bool) (int64
 type DeleteQueueOptions struct {
 	// IfUnused requires that the queue has no consumer.
 	IfUnused bool
-	// IfEmpty requires that no message is ready.
+	// IfEmpty requires that the queue has no message, not even an unacknowledged one or a dead letter.
 	IfEmpty bool
 	// Force allows deleting a queue that is exclusive to a connection.
 	Force bool

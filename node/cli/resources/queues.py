@@ -392,7 +392,7 @@ def _discard_dead_letters(name: str, namespace: str, *, yes: bool) -> int:
 @click.argument("name", shell_complete=complete_queue)
 @namespace_option
 @option.flag("--if-unused", help="Fail if the queue has a consumer.")
-@option.flag("--if-empty", help="Fail if a message is ready.")
+@option.flag("--if-empty", help="Fail if the queue has any message or dead letter.")
 @_force_option
 @yes_option
 def delete(name: str, yes: bool, **given: Any) -> None:

@@ -82,10 +82,23 @@ def deletion_refusal(request: pb.DeleteQueueRequest, info: pb.QueueInfo) -> Requ
     if request.if_unused and info.consumers:
         condition = "if_unused"
         text = "in use"
-    elif request.if_empty and info.ready_messages:
+        detail = ""
+    elif request.if_empty and (contents := _contents(info)):
         condition = "if_empty"
         text = "not empty"
+        detail = f": it has {contents}"
     else:
         return None
-    message = f"queue {request.name!r} is {text}"
+    message = f"queue {request.name!r} is {text}{detail}"
     return RequestRefused("OPERATION_CONFLICT", message, violations=[(condition, text)])
+
+
+def _contents(info: pb.QueueInfo) -> str:
+    """Names something that would be deleted with the queue, or returns an empty string."""
+    if info.ready_messages or info.delayed_messages or info.withheld_messages:
+        return "waiting messages"
+    if info.unacknowledged_messages:
+        return "unacknowledged messages"
+    if info.account.kept_dead_letters or info.account.waiting_dead_letters:
+        return "dead letters"
+    return ""

@@ -91,6 +91,14 @@ DIFFERENCES = {
             "queues": ({"@q0": (0, 1)}, {"@q0": (1, 1)}),
         },
     ),
+    "`if_empty` also counts unacknowledged messages": KnownDifference(
+        [declare(), publish(), get(), call(3, "Queue.Delete", queue="@q0", if_empty=True)],
+        {
+            "3 Channel.Close": (None, _close(406, "PRECONDITION_FAILED", 50, 40)),
+            "3 Queue.DeleteOk": ([{"message_count": 0}], None),
+            "queues": ({}, {"@q0": (0, 0)}),
+        },
+    ),
     "`basic.get` never adds to the consumer count": KnownDifference(
         [declare(queue_type="quorum"), publish(), get()],
         {"queues": ({"@q0": (0, 1)}, {"@q0": (0, 0)})},

@@ -264,7 +264,9 @@ class StepSource:
     def _remove(self, channel: int) -> Step:
         queue, unused = self._queue(channel), self._chance(0.4)
         exchange = self._random.choice(_EXCHANGES)
-        conditions = {"if_unused": unused, "if_empty": self._chance(0.4)}
+        # RabbitMQ calls a queue empty although consumers hold its messages.
+        may_be_held = any(one.unacknowledged or one.has_settled for one in self._channels.values())
+        conditions = {"if_unused": unused, "if_empty": self._chance(0.4) and not may_be_held}
         methods = (
             call(channel, "Queue.Purge", queue=queue),
             call(channel, "Queue.Delete", queue=queue, **conditions),

@@ -44,7 +44,7 @@ public final class RoutingClient {
   public enum DeleteOption {
     /** Requires that the queue has no consumer. */
     IF_UNUSED,
-    /** Requires that no message is ready. */
+    /** Requires that the queue has no message, not even an unacknowledged one or a dead letter. */
     IF_EMPTY,
     /** Allows deleting a queue that is exclusive to a connection. */
     FORCE
