@@ -293,6 +293,7 @@ def _read_sqs(fields: Fields, name: str, kind: str) -> bytes:
         attributes = queue_attributes.merged(
             {}, queue_attributes.normalized(given, is_fifo=is_fifo)
         )
+        queue_attributes.refuse_deny(attributes, stored={})
         return sqs_queue.encoded(attributes, tag_rules.merged({}, labels, name))[
             sqs_queue.STORED_AS
         ]

@@ -55,6 +55,7 @@ class QueueAdministration(QueueOperations):
         queue = await self._resolver.find(name, call)
         is_new = False
         if queue is None:
+            queue_attributes.refuse_deny(wanted, stored={})
             attributes = queue_attributes.merged({}, wanted)
             target = await self._dead_letter_topic(name, is_fifo, wanted, call)
             if is_fifo:
@@ -71,6 +72,7 @@ class QueueAdministration(QueueOperations):
         queue = await self._resolver.queue_of(call)
         given = _trimmed(required(call.parameters, "Attributes"))
         changes = queue_attributes.normalized(given, is_fifo=queue.is_fifo)
+        queue_attributes.refuse_deny(changes, stored=queue.stored)
         target = await self._dead_letter_topic(queue.name, queue.is_fifo, changes, call)
         former_delay_s = queue.delay_s
         queue = await self._resolver.update(

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import orjson
 
+from node.protocols.sqs.deny_statements import DENY_REFUSAL, adds_deny
 from node.protocols.sqs.errors import NOT_TEXT, SqsError, invalid_value, quoted
 
 MESSAGE_BYTES_MAX = 1_048_576
@@ -118,6 +119,12 @@ def merged(current: Mapping[str, str], changes: Mapping[str, str]) -> dict[str, 
         reason = "perMessageGroupId is allowed only when DeduplicationScope is messageGroup."
         raise bad_attribute("FifoThroughputLimit", reason)
     return {name: value for name, value in attributes.items() if value}
+
+
+def refuse_deny(changes: Mapping[str, str], *, stored: Mapping[str, str]) -> None:
+    """Raises SqsError if the changes add a Deny statement to the Policy."""
+    if adds_deny(changes.get("Policy", ""), stored.get("Policy", "")):
+        raise bad_attribute("Policy", DENY_REFUSAL)
 
 
 def without_effect(attributes: Mapping[str, str]) -> list[str]:

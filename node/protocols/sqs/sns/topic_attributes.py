@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 
 import orjson
 
+from node.protocols.sqs.deny_statements import DENY_REFUSAL, adds_deny
 from node.protocols.sqs.errors import NOT_TEXT, quoted
 from node.protocols.sqs.shapes import Parameters
 from node.protocols.sqs.sns.errors import SnsError, invalid
@@ -127,6 +128,12 @@ def defaults(arn: str, account: str, *, is_fifo: bool) -> dict[str, str]:
     if is_fifo:
         attributes |= {"FifoTopic": "true", "ContentBasedDeduplication": "false"}
     return attributes
+
+
+def refuse_deny(changes: Mapping[str, str], *, stored: Mapping[str, str]) -> None:
+    """Raises SnsError if the changes add a Deny statement to the Policy."""
+    if adds_deny(changes.get("Policy", ""), stored.get("Policy", "")):
+        raise invalid(f"Policy Reason: {DENY_REFUSAL}")
 
 
 def without_effect(attributes: Mapping[str, str]) -> list[str]:

@@ -51,6 +51,7 @@ class Topics(TopicOperations):
         # Many applications create their topics at every start, which needs no right to change them.
         topic = await self._sns.topic(name, call.context)
         if topic is None:
+            topic_attributes.refuse_deny(wanted, stored={})
             await self._declare(name, merged({}, wanted), tags, call)
             topic = await self._sns.topic(name, call.context)
         if topic is None:
@@ -152,6 +153,7 @@ class Topics(TopicOperations):
             changes = {
                 name: topic_attributes.checked(name, value_for(topic), is_fifo=topic.is_fifo)
             }
+            topic_attributes.refuse_deny(changes, stored=topic.attributes)
             call.warnings += topic_attributes.without_effect(changes)
             return merged(topic.attributes, changes), topic.tags
 
