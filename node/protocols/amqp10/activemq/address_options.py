@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from urllib.parse import parse_qsl
 
+from node.base.filters.selector.parser import conjunction
 from node.protocols.activemq.destinations.consumer_options import OPTION_NAMES, with_options
 from node.protocols.activemq.destinations.destination import Kind
 from node.protocols.activemq.destinations.feeds import SubscribeOptions
@@ -12,10 +13,9 @@ from node.protocols.amqp10.errors import Amqp10Error, Condition
 
 _PREFIX = "consumer."
 _OPTIONS_MAX = 100
-# ActiveMQ accepts these too. The link's filters override the first two, and the others are
-# internal properties of its consumers.
+# ActiveMQ accepts these too. They are internal properties of its consumers.
 _IGNORED = (
-    *("selector", "noLocal", "clientId", "currentPrefetchSize", "networkSubscription"),
+    *("clientId", "currentPrefetchSize", "networkSubscription"),
     *("lastDeliveredSequenceId", "commandId", "responseRequired"),
 )
 
@@ -33,8 +33,20 @@ def with_address_options(base: SubscribeOptions, address: str) -> SubscribeOptio
         options = with_options(base, applied, _PREFIX)
     except ValueError as error:
         raise Amqp10Error(Condition.INVALID_FIELD, str(error)) from None
+    options = _with_link_filters(options, base)
     ignored = [_PREFIX + name for name in given if name in inapplicable]
     return replace(options, prefetch=None, ignored=(*options.ignored, *ignored))
+
+
+def _with_link_filters(options: SubscribeOptions, link: SubscribeOptions) -> SubscribeOptions:
+    """A message has to pass the filters of both the address and the link. Raises Amqp10Error."""
+    has_queue = not all(member.is_topic for member in options.destination.parts())
+    if options.is_no_local and not link.is_no_local and has_queue:
+        raise Amqp10Error(Condition.NOT_IMPLEMENTED, f"{_PREFIX}noLocal applies only to topics")
+    selector = options.selector or link.selector
+    if link.selector not in ("", selector):
+        selector = conjunction(selector, link.selector)
+    return replace(options, selector=selector, is_no_local=options.is_no_local or link.is_no_local)
 
 
 def _consumer_options(query: str) -> dict[str, str]:

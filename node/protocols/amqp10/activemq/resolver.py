@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from node.api.admin.connections.calls import client_text
 from node.protocols.activemq.destinations.destination import Destination, Kind, parse_destination
-from node.protocols.activemq.destinations.errors import DestinationError
+from node.protocols.activemq.destinations.errors import DestinationError, Problem
 from node.protocols.activemq.destinations.feeds import SubscribeOptions
 from node.protocols.activemq.destinations.service import Destinations
 from node.protocols.amqp.topology import retrying
@@ -90,13 +90,39 @@ class DestinationResolver(termini.Resolver):
             text = "shared subscriptions are not supported: use a virtual topic"
             raise Amqp10Error(Condition.NOT_IMPLEMENTED, text)
         if not reply.dynamic:
-            return await self._subscribe(link, _options(link, reply, _destination_of(reply)))
+            return await self._subscribe_to(link, reply, _destination_of(reply))
         destination = await self._create_temporary(reply)
         try:
-            return await self._subscribe(link, _options(link, reply, destination))
+            return await self._subscribe_to(link, reply, destination)
         except Exception:
             await self._client.model.delete_destination(destination)
             raise
+
+    async def _subscribe_to(
+        self, link: termini.SourceLink, reply: p.Source, destination: Destination
+    ) -> DestinationSource:
+        of_link = _options(link, reply, destination)
+        options = with_address_options(of_link, reply.address or "")
+        if options.durable_name and _filters(options) != _filters(of_link):
+            await self._refuse_replacement(options.durable_name, of_link)
+        return await self._subscribe(link, options)
+
+    async def _refuse_replacement(self, name: str, of_link: SubscribeOptions) -> None:
+        """Other filters replace a durable subscription, and delete its messages. That must not
+        happen to an unchanged client, whose subscription was created when the filters in an
+        address were ignored."""
+        try:
+            stored = await self._client.model.find_durable(name, self._peer.open.container_id)
+        except DestinationError as failure:
+            if failure.problem is Problem.INVALID_DESTINATION:
+                return
+            raise
+        if (stored.selector, stored.is_no_local) == _filters(of_link):
+            text = (
+                f"the durable subscription {name[:255]} exists without the filters in the address:"
+                " consume its messages without them, and then unsubscribe"
+            )
+            raise Amqp10Error(Condition.PRECONDITION_FAILED, text)
 
     async def _subscribe(
         self, link: termini.SourceLink, options: SubscribeOptions
@@ -169,7 +195,7 @@ def _destination_of(terminus: p.Source | p.Target) -> Destination:
 def _options(
     link: termini.SourceLink, reply: p.Source, destination: Destination
 ) -> SubscribeOptions:
-    """Returns the consumer's options, and updates `reply` to state those that take effect."""
+    """Returns the link's own options, and updates `reply` to state those that take effect."""
     has_topic = any(member.is_topic for member in destination.parts())
     is_browser = reply.distribution_mode == "copy" and not has_topic
     reply.distribution_mode = "copy" if is_browser or has_topic else "move"
@@ -179,7 +205,7 @@ def _options(
         reply.timeout = 0
     is_no_local = has_topic and filters.apply_filter(link, filters.NO_LOCAL) is not None
     selector = filters.apply_selector(link)
-    options = SubscribeOptions(
+    return SubscribeOptions(
         destination=destination,
         selector=selector,
         priority=consumer_priority(link.attach),
@@ -188,4 +214,7 @@ def _options(
         is_browser=is_browser,
         ignored=tuple(ignored_settings(link)),
     )
-    return with_address_options(options, reply.address or "")
+
+
+def _filters(options: SubscribeOptions) -> tuple[str, bool]:
+    return options.selector, options.is_no_local
