@@ -26,7 +26,7 @@ def _expression(random: Random) -> str:
     return f"{random.randrange(60)} {hours} {_field(random, 1, 31)} {months} {_field(random, 0, 6)}"
 
 
-def test_random_expressions_are_due_when_they_are_in_activemq() -> None:
+def test_random_expressions_are_due_at_those_times_of_activemq_that_match() -> None:
     random = Random(1)
     cases = [
         (random.randrange(1_700_000_000, 2_000_000_000) * 1000, _expression(random))
@@ -36,9 +36,11 @@ def test_random_expressions_are_due_when_they_are_in_activemq() -> None:
     lines = "\n".join(f"{after_ms} {expression}" for after_ms, expression in cases)
     output = subprocess.check_output(command, input=lines, text=True, timeout=300)
 
-    differences = [
-        (expression, after_ms, theirs, ours)
-        for (after_ms, expression), theirs in zip(cases, map(int, output.split()), strict=True)
-        if (ours := next_match_ms(ACTIVEMQ_PREFIX + expression, "", after_ms)) != theirs
-    ]
+    differences = []
+    for (after_ms, expression), theirs in zip(cases, map(int, output.split()), strict=True):
+        # ActiveMQ also stops at days that the expression excludes.
+        is_match = next_match_ms(ACTIVEMQ_PREFIX + expression, "", theirs - 1_000) == theirs
+        ours = next_match_ms(ACTIVEMQ_PREFIX + expression, "", after_ms)
+        if (ours != theirs) if is_match else (0 < ours <= theirs):
+            differences.append((expression, after_ms, theirs, ours))
     assert not differences, (len(differences), differences[:10])

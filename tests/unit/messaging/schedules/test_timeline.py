@@ -85,7 +85,7 @@ def test_the_next_match(expression, zone, after, expected):
         ({"cron": "0," * 300 + "0 * * * *"}, "500 bytes"),
         ({"cron": "0 0 */31 2 1#5"}, "never matches"),
         ({"cron": "0 0 */31,L,LW * 1#2,2#3"}, "never matches"),
-        ({"cron": "activemq:0 0 L * 1"}, "takes no time zone, L or #"),
+        ({"cron": "activemq:0 0 31 2 1"}, "never matches"),
         ({"time_zone": "UTC"}, "only to a cron"),
         ({"cron": "* * * * *", "time_zone": "Europe"}, "not an IANA"),
         ({"cron": "* * * * *", "time_zone": "../UTC"}, "not an IANA"),
@@ -99,17 +99,18 @@ def test_a_bad_timing_is_refused(fields, message):
 @pytest.mark.parametrize(
     ("expression", "days"),
     [
-        ("0 9 1-31 * 3", "01-06 01-13 01-20 01-27 02-03"),
-        ("0 9 1-7 * 1", "01-04 02-01 03-01 04-01 04-05"),
-        ("0 9 13 * 5", "01-15 02-13 03-13 04-13 05-13"),
-        ("0 9 1,15 * 1-5", "01-01 01-15 02-01 02-15 03-01"),
+        ("0 9 1-31 * 3", "2027-01-06 2027-01-13 2027-01-20 2027-01-27 2027-02-03"),
+        ("0 9 1-7 * 1", "2027-01-04 2027-02-01 2027-03-01 2027-04-05 2027-05-03"),
+        ("0 9 13 * 5", "2027-08-13 2028-10-13"),
+        ("0 9 1,15 * 1-5", "2027-01-01 2027-01-15 2027-02-01 2027-02-15 2027-03-01"),
+        ("0 9 29 2 1", "2044-02-29 2072-02-29 2112-02-29"),
     ],
 )
-def test_both_day_fields_give_the_days_of_activemq_6(expression, days):
+def test_a_day_of_activemq_matches_both_day_fields(expression, days):
     at_ms = ms("2027-01-01T00:00Z")
     for day in days.split():
         at_ms = next_match_ms(f"activemq:{expression}", "", at_ms)
-        assert at_ms == ms(f"2027-{day}T09:00Z")
+        assert at_ms == ms(f"{day}T09:00Z")
 
 
 def test_catching_up_takes_a_bounded_number_of_searches_per_call():
