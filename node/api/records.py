@@ -11,7 +11,6 @@ from node.base.filters.jms_fields import JMS_PROTOCOL
 from node.base.records.compression import decompressed
 from node.base.records.deaths import DEATHS_HEADER as DEATHS_HEADER
 from node.base.records.deaths import deaths_of as deaths_of
-from node.base.records.delay_header import DELAY_HEADER as DELAY_HEADER
 from node.base.records.delay_header import stated_delay_ms as stated_delay_ms
 from node.base.records.extra_keys import ExtraKeys as ExtraKeys
 from node.base.records.extra_keys import add_extra_keys as add_extra_keys
@@ -20,6 +19,7 @@ from node.base.records.headers import EXTRA_KEYS_HEADER as EXTRA_KEYS_HEADER
 from node.base.records.headers import names_sns_topic as names_sns_topic
 from node.base.records.ingest import ADAPTED_PRIORITY_MAX as ADAPTED_PRIORITY_MAX
 from node.base.records.ingest import CODEC_ZSTD as CODEC_ZSTD
+from node.base.records.ingest import DELAY_HEADER as DELAY_HEADER
 from node.base.records.ingest import HEADER_NAME_BYTES_MAX as HEADER_NAME_BYTES_MAX
 from node.base.records.ingest import HEADERS_MAX as HEADERS_MAX
 from node.base.records.ingest import HEADERS_PER_BATCH_MAX as HEADERS_PER_BATCH_MAX

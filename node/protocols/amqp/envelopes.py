@@ -11,7 +11,6 @@ from node.api.records import (
     DEATHS_HEADER,
     EXTRA_KEYS_HEADER,
     HEADERS_MAX,
-    TTL_MS_MAX,
     ExtraKeys,
     WireProtocol,
     add_extra_keys,
@@ -59,6 +58,15 @@ class PublishEnvelope(NamedTuple):
     record_fields: bytes  # a serialized record without value
     headers: Callable[[], Iterable[pb.Header]]  # for headers exchanges
     asks_for_direct_reply: bool  # If so, `properties` has the channel's current reply address.
+    ttl_ms: int  # as in `record_fields`
+
+    def with_ttl_at_most(self, ttl_ms_max: int) -> PublishEnvelope:
+        """Returns this envelope, or a copy whose TTL the nodes of an older release accept."""
+        if self.ttl_ms <= ttl_ms_max:
+            return self
+        record = pb.Record.FromString(self.record_fields)
+        record.ttl_ms = ttl_ms_max
+        return self._replace(record_fields=record.SerializeToString(), ttl_ms=ttl_ms_max)
 
     def record(self, body: bytes | memoryview) -> pb.Record:
         """Returns the whole record, for consistent-hash exchanges and the filters of SNS."""
@@ -124,6 +132,7 @@ def open_envelope(
         record.SerializeToString(),
         lambda: headers_of(table),
         asks_for_direct_reply,
+        record.ttl_ms,
     )
 
 
@@ -214,7 +223,7 @@ def _ttl_ms(expiration: bytes) -> int:
     elif ttl_ms > TEN_YEARS_MS:
         problem = f"{{value_too_large,{ttl_ms}}}"
     else:
-        return min(max(1, ttl_ms), TTL_MS_MAX)
+        return max(1, ttl_ms)
     raise precondition_failed(f"invalid expiration '{_shown(expiration)}': {problem}")
 
 

@@ -29,13 +29,15 @@ def amqp_publish_endpoint(api: BrokerApi) -> JsonEndpoint:
 
 
 async def _publish(api: BrokerApi, exchange: Exchange) -> JsonReply:
-    parse = partial(_parse, exchange.body, exchange.context.principal.name)
+    parse = partial(
+        _parse, exchange.body, exchange.context.principal.name, api.routing.time_ms_max()
+    )
     request = await exchange.convert(exchange.body_bytes, parse)
     response = await api.routing.publish(request, exchange.context)
     return JsonReply(partial(to_json, response), response.ByteSize())
 
 
-def _parse(body: JsonObject, user: str) -> PublishRequest:
+def _parse(body: JsonObject, user: str, ttl_ms_max: int) -> PublishRequest:
     json_input.as_object(body, "", _FIELDS)
     method = BasicPublish(
         exchange=short_string(body.get("exchange"), "exchange").decode(),
@@ -52,5 +54,5 @@ def _parse(body: JsonObject, user: str) -> PublishRequest:
     return PublishRequest(
         namespace=json_input.as_text(body.get("namespace"), "namespace"),
         exchange=envelope.exchange,
-        records=[envelope.record(payload)],
+        records=[envelope.with_ttl_at_most(ttl_ms_max).record(payload)],
     )

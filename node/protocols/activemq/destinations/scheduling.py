@@ -59,7 +59,9 @@ def lacks_holding_queue(message: Message, copies: tuple[Copy, ...]) -> bool:
     return _fits_record(timing) and timing.delay_ms > 0
 
 
-def scheduled_copy(message: Message, copy: Copy, copy_index: int) -> Record | CreateScheduleRequest:
+def scheduled_copy(
+    message: Message, copy: Copy, copy_index: int, ttl_ms_max: int
+) -> Record | CreateScheduleRequest:
     """Returns the record to store now, or the schedule to create. Raises DestinationError.
 
     A topic's message goes to those who subscribe when it is due. It therefore waits in the topic's
@@ -86,7 +88,7 @@ def scheduled_copy(message: Message, copy: Copy, copy_index: int) -> Record | Cr
     record = record_of(message, copy.destination)
     record.ClearField("expiry")
     if ttl_ms > 0:
-        record.ttl_ms = min(ttl_ms, TTL_MS_MAX)
+        record.ttl_ms = min(ttl_ms, ttl_ms_max)
     request = CreateScheduleRequest(schedule_id=job_id, record=record, timing=timing)
     if copy.queue:
         request.queue = copy.queue

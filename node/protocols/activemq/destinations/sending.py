@@ -14,6 +14,7 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
+from node.api.broker import BrokerApi
 from node.api.exchanges.publishing import (
     ExchangePublisher,
     Route,
@@ -215,7 +216,7 @@ class Sender:
         # A repeated transaction is a new attempt, so its messages must not count as duplicates.
         dedup_id = short_id(message.message_id) if is_repeatable and within is None else ""
         try:
-            routed, schedules = _encoded(message, copies, indexes, dedup_id)
+            routed, schedules = _encoded(message, copies, indexes, dedup_id, self._parts.api)
             if within is not None:
                 within.add(routed, schedules)
         except DestinationError as error:
@@ -336,7 +337,7 @@ def _copies_per_turn(message: Message) -> int:
 
 
 def _encoded(
-    message: Message, copies: tuple[Copy, ...], indexes: range, dedup_id: str
+    message: Message, copies: tuple[Copy, ...], indexes: range, dedup_id: str, api: BrokerApi
 ) -> tuple[list[RoutedMessage], list[CreateScheduleRequest]]:
     """Returns the records to publish and the schedules to create for the copies at `indexes`."""
     routed = []
@@ -350,7 +351,7 @@ def _encoded(
         if message.new_queue is not None and copy.config is not None:
             adjusted = with_queue_ttl(adjusted, message.new_queue, copy.config.declared)
         record = (
-            scheduled_copy(adjusted, copy, index)
+            scheduled_copy(adjusted, copy, index, api.routing.time_ms_max())
             if is_later
             else record_of(adjusted, copy.destination)
         )
