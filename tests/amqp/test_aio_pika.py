@@ -111,3 +111,21 @@ async def test_a_robust_connection_recovers_after_its_node_restarts(cluster, url
         assert (again.body, again.redelivered) == (b"held", True)
         await exchange.publish(Message(b"new"), "")
         assert [(await inbox.get()).body for inbox in inboxes] == [b"new", b"new"]
+
+
+@pytest.mark.parametrize("no_ack", [False, True])
+@pytest.mark.parametrize("count", [1, 3_000])
+async def test_a_queue_can_be_deleted_as_soon_as_it_is_consumed(channels, name, count, no_ack):
+    """aio-pika deletes with `if_empty` by default, while acknowledgements are still in flight."""
+    for channel in channels:
+        queue = await channel.declare_queue(name, durable=True)
+        publish = channel.default_exchange.publish
+        await asyncio.gather(*(publish(Message(b"job"), name) for _ in range(count)))
+        inbox = asyncio.Queue()
+        tag = await queue.consume(inbox.put, no_ack=no_ack)
+        for _ in range(count):
+            message = await inbox.get()
+            if not no_ack:
+                await message.ack()
+        await queue.cancel(tag)
+        assert (await queue.delete()).message_count == 0
