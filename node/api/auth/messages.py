@@ -222,7 +222,7 @@ def verifier_change(
         if password is not None:
             _check_salted(password, mechanism)
             verifiers[mechanism] = scram.verifier_of(password, mechanism)
-        elif mechanism not in scram_iterations(user):
+        elif mechanism not in scram_iterations(user) and not _has_lost_both(user):
             raise RequestRefused("USER_NOT_FOUND", f"{name} has no {mechanism} credential")
     return SetVerifiers(
         name=name,
@@ -232,6 +232,13 @@ def verifier_change(
         scram_sha512=verifiers.get(scram.SHA_512, ""),
         request_id=secrets.token_hex(8),
     )
+
+
+def _has_lost_both(user: model.StoredUser | None) -> bool:
+    """Returns whether the user's last change has ended the verifiers of both mechanisms. A program
+    that has replaced one of them may then go on to delete the other."""
+    latest = user.former_verifiers[:2] if user else ()
+    return [verifier.partition("$")[0] for verifier in latest] == [scram.SHA_256, scram.SHA_512]
 
 
 def _check_salted(password: scram.SaltedPassword, mechanism: str) -> None:

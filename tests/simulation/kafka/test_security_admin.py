@@ -8,6 +8,7 @@ import pytest
 from kafka.protocol import admin as wire
 from kafka.protocol.metadata import MetadataRequest
 
+from cluster import features
 from node.api.auth.credentials import Origin, Password
 from node.api.auth.permissions import Action, Permission
 from node.api.context import RequestContext
@@ -360,6 +361,54 @@ async def test_scram_credentials_are_the_password_of_a_user(cluster, setup):
     first = json.loads((setup.folder / "audit").read_text().splitlines()[0])
     assert first["operation"] == "AlterScramCredentials"
     assert first["request"] == {"kind": "set SCRAM-SHA-512", "name": "ada"}
+
+
+async def accepting(cluster, password):
+    """Returns the mechanisms with which ada can log in with the password."""
+    codes = {
+        SHA_256: (await scram(cluster, "ada", password))[1],
+        SHA_512: (await scram(cluster, "ada", password, "sha512"))[1],
+        "PLAIN": (await plain(cluster, "ada", password))[1],
+    }
+    return {mechanism for mechanism, code in codes.items() if not code}
+
+
+@pytest.mark.parametrize(("first", "second"), [(SHA_256, SHA_512), (SHA_512, SHA_256)])
+@with_kafka_logins
+async def test_a_replaced_password_fits_no_mechanism(cluster, setup, *, first, second):
+    client = await as_root(cluster)
+    for mechanism in first, second, first:  # The third call repeats the first.
+        assert await alter(client, upsertion(mechanism, "old")) == [0]
+    assert await accepting(cluster, "old") == {first, second, "PLAIN"}
+
+    assert await alter(client, upsertion(first, "new")) == [0]
+    assert await accepting(cluster, "old") == set()
+    assert await accepting(cluster, "new") == {first, "PLAIN"}
+    assert await alter(client, upsertion(second, "new")) == [0]
+    assert await accepting(cluster, "new") == {first, second, "PLAIN"}
+
+    assert await alter(client, upsertion(first, "third")) == [0]
+    assert await alter(client, delete=[second]) == [0]
+    assert await credentials(client) == {"ada": {first: 4_096}}
+
+
+@with_kafka_logins
+async def test_concurrent_calls_can_replace_both_credentials(cluster, setup):
+    one, other = await as_root(cluster), await as_root(cluster)
+    assert await alter(one, upsertion(SHA_256), upsertion(SHA_512)) == [0]
+    await asyncio.gather(
+        alter(one, upsertion(SHA_256, "new")), alter(other, upsertion(SHA_512, "new"))
+    )
+    assert await accepting(cluster, "new") == {SHA_256, SHA_512, "PLAIN"}
+
+
+@with_kafka_logins
+async def test_an_earlier_machine_version_replaces_one_credential(cluster, setup, *, monkeypatch):
+    monkeypatch.setattr(features, "REPLACED_PASSWORDS", features.MACHINE_VERSION + 1)
+    client = await as_root(cluster)
+    assert await alter(client, upsertion(SHA_256), upsertion(SHA_512)) == [0]
+    assert await alter(client, upsertion(SHA_256, "new")) == [0]
+    assert await accepting(cluster, PASSWORD) == {SHA_512}
 
 
 @pytest.mark.longer

@@ -80,7 +80,12 @@ def change_user(tables: SecurityTables, command: s.ChangeUser) -> CatalogReply:
 
 
 def set_verifiers(tables: SecurityTables, command: s.SetVerifiers) -> CatalogReply:
-    """Sets or clears each SCRAM verifier separately, and creates the user if necessary."""
+    """Sets or clears SCRAM verifiers, and creates the user if necessary.
+
+    A verifier does not show whether it has the same password as the other one. Replacing one
+    therefore removes the other, which would keep the old password valid. Adding one keeps the
+    other, because Kafka's tools set the two mechanisms in separate requests.
+    """
     name = command.name
     request_id = command.request_id
     if name not in tables.users:
@@ -91,11 +96,19 @@ def set_verifiers(tables: SecurityTables, command: s.SetVerifiers) -> CatalogRep
         if isinstance(reply, CatalogRefused):
             return reply
     user = tables.users[name]
+    if tables.counters.machine_version >= features.REPLACED_PASSWORDS and _replaces(command, user):
+        user = replace(user, scram_sha256="", scram_sha512="")
     sha256 = command.scram_sha256 if command.sets_sha256 else user.scram_sha256
     sha512 = command.scram_sha512 if command.sets_sha512 else user.scram_sha512
     user = replace(user, scram_sha256=sha256, scram_sha512=sha512, imported_hash="")
     _replace_user(tables, replace(user, import_id=request_id if sha256 or sha512 else ""))
     return Done()
+
+
+def _replaces(command: s.SetVerifiers, user: StoredUser) -> bool:
+    """Returns whether the command overwrites a verifier with another one. A repeat does not."""
+    pairs = (user.scram_sha256, command.scram_sha256), (user.scram_sha512, command.scram_sha512)
+    return any(old and new and old != new for old, new in pairs)
 
 
 def _replace_user(tables: SecurityTables, user: StoredUser) -> None:
