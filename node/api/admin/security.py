@@ -40,7 +40,7 @@ from node.store.metadata.security.model import (
     StoredQuota,
     UserNote,
 )
-from node.store.metadata.security.tables import canonical_name
+from node.store.metadata.security.tables import names_principal
 from node.v1.objects_pb2 import AuditedObject
 from quorumq.v1 import security_pb2 as pb
 
@@ -249,10 +249,12 @@ class SecurityApi:
 def _lockout_rule(request: pb.GrantAccessRequest, context: RequestContext) -> tuple[()]:
     """Ensures that whoever adds a deny entry can remove it again."""
     who = context.principal
-    own_names = {canonical_name(name) for name in (who.name, *who.groups, DEFAULT_PRINCIPAL)}
+    own_names = who.name, *who.groups, DEFAULT_PRINCIPAL
     for entry in request.entries:
         is_fatal = entry.deny and entry.cluster and int(entry.action) in _MANAGING
-        if is_fatal and canonical_name(entry.principal) in own_names:
+        if is_fatal and any(
+            names_principal(entry.principal, one, is_deny=True) for one in own_names
+        ):
             text = f"the deny entry would keep {who.name} from managing ACLs; only root may add it"
             raise denied(text)
     return ()

@@ -25,7 +25,7 @@ from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.holding_queues import HOLDING_SUFFIX, held_for
 from node.store.metadata.objects.model import QUEUE_KIND
 from node.store.metadata.security.model import DEFAULT_PRINCIPAL, AclRule, StoredAcl
-from node.store.metadata.security.tables import canonical_name
+from node.store.metadata.security.tables import names_principal
 from node.store.metadata.topics.model import namespace_of
 
 _OWNER_ACTIONS = (Action.PRODUCE, Action.CONSUME, Action.DESCRIBE)
@@ -315,8 +315,11 @@ class PlannedAuthorizer(_WithoutRoutes):
         self._granted = [StoredAcl(number=0, rule=rule) for rule in granted]
 
     def _rows_of(self, name: str) -> list[StoredAcl]:
-        wanted = canonical_name(name)
-        granted = [row for row in self._granted if canonical_name(row.rule.principal) == wanted]
+        granted = [
+            row
+            for row in self._granted
+            if names_principal(row.rule.principal, name, is_deny=row.rule.is_deny)
+        ]
         return super()._rows_of(name) + granted
 
     def _reset_caches(self) -> None:

@@ -14,6 +14,7 @@ from node.api.auth.login_copies import ASK_TIMEOUT_S, Reach, principal_message
 from node.api.auth.permissions import Principal
 from node.base.rpc.errors import RequestRefused
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.security.tables import canonical_name
 from node.v1 import logins_pb2 as pb
 
 _RENEWAL_POLL_S = 0.05
@@ -79,5 +80,8 @@ class OlderNodes:
         response.MergeFromString(principal_message(principal).SerializeToString())
         # An older node compares the case of tags, and would otherwise miss deny entries.
         rows = (row for name in principal.groups for row in self._catalog.acls_matching(name))
-        response.groups.extend(sorted({row.rule.principal for row in rows} - {*principal.groups}))
+        spellings = {row.rule.principal for row in rows} - {*principal.groups}
+        # Any other spelling would bring the grants of another group with it.
+        own = set(map(canonical_name, principal.groups))
+        response.groups.extend(sorted(one for one in spellings if canonical_name(one) in own))
         return response

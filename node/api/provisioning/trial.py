@@ -26,7 +26,7 @@ from node.messaging.schedules.directory import ScheduleDirectory
 from node.messaging.schedules.occurrences import schedule_key
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.security.model import ACLS_PER_PRINCIPAL_MAX, DEFAULT_PRINCIPAL, AclRule
-from node.store.metadata.security.tables import canonical_name
+from node.store.metadata.security.tables import names_principal
 from node.v1 import provisioning_pb2 as pb
 from quorumq.v1.security_pb2 import AclEntry
 
@@ -107,8 +107,11 @@ def _own_entries(entries: Sequence[AclEntry], context: RequestContext) -> list[A
     if context.authorizer is None:
         return []
     names = context.principal.name, *context.principal.groups, DEFAULT_PRINCIPAL
-    own_names = set(map(canonical_name, names))
-    return [entry for entry in entries if canonical_name(entry.principal) in own_names]
+    return [
+        entry
+        for entry in entries
+        if any(names_principal(entry.principal, name, is_deny=entry.deny) for name in names)
+    ]
 
 
 async def _rules(entries: Sequence[AclEntry]) -> list[AclRule]:

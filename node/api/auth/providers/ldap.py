@@ -27,7 +27,6 @@ from node.api.auth.permissions import AuthMethod, Principal
 from node.api.auth.providers.ldap_account import STATUS_ATTRIBUTES, LdapAccount
 from node.api.auth.providers.ldap_binds import LdapBinds
 from node.api.auth.providers.ldap_connection import IdleConnections, LdapConnection
-from node.api.auth.providers.local_secrets import folded
 from node.api.auth.providers.password_guard import AccountState, PasswordGuard
 from node.api.auth.providers.provider import (
     GROUPS_MAX,
@@ -40,6 +39,7 @@ from node.api.auth.providers.provider import (
 )
 from node.base.background.weak import ignore
 from node.base.config.login_checks import USER_NAME_VARIABLE
+from node.store.metadata.security.model import folded
 
 _NO_ATTRIBUTES = "1.1"  # RFC 4511, 4.5.1.8
 _FIRST_VALUE = re.compile(rb"[^=]*=((?:\\.|[^\\,+])*)", re.DOTALL)

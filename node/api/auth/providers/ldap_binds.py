@@ -8,7 +8,6 @@ from sansldap import LDAPResultCode
 
 from node.api.auth.options import LdapOptions
 from node.api.auth.providers.ldap_connection import LdapConnection
-from node.api.auth.providers.local_secrets import folded
 from node.api.auth.providers.password_guard import AccountState, PasswordGuard
 from node.api.auth.providers.provider import (
     LoginDenied,
@@ -16,6 +15,7 @@ from node.api.auth.providers.provider import (
     ProviderFailed,
     current_secret,
 )
+from node.store.metadata.security.model import folded
 
 # With these, servers answer the bind of a wrong password or of an unknown or locked account.
 _DENIALS = (

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import hmac
-import unicodedata
 from collections.abc import Iterable
 
 from node.api.auth.credentials import Password
 from node.api.auth.permissions import ANONYMOUS, ROOT_NAME
 from node.api.auth.providers.provider import NAME_LENGTH_MAX, is_valid_name
 from node.api.auth.tokens import RootToken, digest_of, is_jwt, without_tokens
+from node.store.metadata.security.model import folded
 
 PASSWORD_LENGTH_MAX = 4_096
 
@@ -53,11 +53,6 @@ class LocalSecrets:
         if without_tokens(text) != text or is_jwt(text) or text in self._access_keys:
             return True
         return hmac.compare_digest(digest_of(text), self._root_token.digest)
-
-
-def folded(name: str) -> str:
-    """Returns the same text for all spellings that a directory takes for one name (RFC 4518)."""
-    return " ".join(unicodedata.normalize("NFKC", name).casefold().split())
 
 
 def _is_sendable(password: str) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import unicodedata
 from dataclasses import dataclass, field
 from enum import IntEnum
 
@@ -32,6 +33,11 @@ NAMESPACE_LIMITS = ("partitions_max", "stored_bytes_max")
 def is_user_principal(principal: str) -> bool:
     """Returns whether the principal names a user, as opposed to an OIDC subject or a group."""
     return principal not in ("", DEFAULT_PRINCIPAL) and ":" not in principal
+
+
+def folded(name: str) -> str:
+    """Returns the same text for all spellings that a directory takes for one name (RFC 4518)."""
+    return " ".join(unicodedata.normalize("NFKC", name).casefold().split())
 
 
 def is_given_prefix(pattern: str) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 
 from cluster import features
@@ -14,17 +15,32 @@ from node.store.metadata.security.model import (
     StoredQuota,
     StoredToken,
     StoredUser,
+    folded,
 )
 from node.store.metadata.topics.tables import TopicTables
 
 _HTTP_TAG_PREFIX = "group:http:"
+_PROVIDED_NAME = re.compile(r"(?:http|ldap):|group:(?:http|ldap):(?!//)")
 
 
 def canonical_name(principal: str) -> str:
-    """Returns the name under which ACL entries are matched. The tags of an HTTP login service
+    """Returns the name under which grants are matched. The tags of an HTTP login service
     ignore case. A URL is no tag, but the group of a JWT."""
     is_tag = principal.startswith(_HTTP_TAG_PREFIX) and not principal.startswith("group:http://")
     return principal.lower() if is_tag else principal
+
+
+def names_principal(written: str, principal: str, *, is_deny: bool) -> bool:
+    """Returns whether an ACL entry with the name `written` applies to a principal or group."""
+    return _match_key(written, is_deny) == _match_key(principal, is_deny)
+
+
+def _match_key(principal: str, is_deny: bool) -> tuple[str, bool]:
+    """A login provider may take several spellings for one name, so a deny entry covers them all.
+    It may also take them for different accounts, so a grant does not."""
+    if is_deny and _PROVIDED_NAME.match(principal):
+        return folded(principal), is_deny
+    return canonical_name(principal), is_deny
 
 
 class SecurityTables(TopicTables):
@@ -51,7 +67,9 @@ class SecurityTables(TopicTables):
         )
         self._tokens_by_user = tokens.grouped(lambda row: row.user)
         self._acls_by_principal = acls.grouped(lambda row: row.rule.principal)
-        self._acls_by_canonical_name = acls.grouped(lambda row: canonical_name(row.rule.principal))
+        self._acls_by_match_key = acls.grouped(
+            lambda row: _match_key(row.rule.principal, row.rule.is_deny)
+        )
         self._acls_by_effect = acls.grouped(lambda row: row.rule.is_deny)
         self._quotas_by_storage = quotas.grouped(lambda row: row.stored_bytes_max > 0)
         for table in (users, tokens, acls):
@@ -71,8 +89,10 @@ class SecurityTables(TopicTables):
         return _by_number(self._acls_by_principal.get(principal, {}))
 
     def acls_matching(self, principal: str) -> list[StoredAcl]:
-        """Works like `acls_of`, but includes the other spellings of a tag."""
-        return _by_number(self._acls_by_canonical_name.get(canonical_name(principal), {}))
+        """Works like `acls_of`, but includes the entries in other spellings that apply."""
+        grants = self._acls_by_match_key.get(_match_key(principal, is_deny=False), {})
+        denies = self._acls_by_match_key.get(_match_key(principal, is_deny=True), {})
+        return _by_number({**grants, **denies})
 
     @property
     def has_denies(self) -> bool:
