@@ -27,6 +27,7 @@ _REQUEST_BYTES_MAX = 8 << 10
 _REQUEST_TIMEOUT_S = 5.0
 _CONNECTIONS_MAX = 64
 _CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+_CATCHING_UP = b"catching up with "
 _HOST_HEADER = re.compile(rb"\r\nhost:", re.IGNORECASE)
 
 
@@ -62,13 +63,13 @@ async def node_page(
         if not is_ready():
             return 503, b"sees no controller's leader, is being drained, or has a hanging disk\n"
         if names := awaited():
-            return 503, f"catching up with {names}\n".encode()
+            return 503, _CATCHING_UP + f"{names}\n".encode()
         return 200, b"ready\n"
     return 404, b"there is /metrics, /healthz and /readyz\n"
 
 
 class MonitoringPort:
-    """Answers GET and HEAD requests. `check_scraper` guards `/metrics`; the probes are open."""
+    """Answers GET and HEAD requests. `check_scraper` guards all that names a topic."""
 
     def __init__(
         self, pages: Pages, accept_tls: AcceptTls | None, check_scraper: ScraperCheck | None = None
@@ -108,12 +109,19 @@ class MonitoringPort:
         connection.attach(self._server)
 
     async def _page(self, request: web.BaseRequest) -> Page:
-        if request.path == "/metrics" and self._check_scraper is not None:
-            host, port, *_ = request.get_extra_info("peername") or ("", 0)
-            scraper = Scraper(host, port, request.headers.get("Authorization", ""))
-            if refusal := await self._check_scraper(scraper):
-                return refusal
-        return await self._pages(request.path)
+        if self._check_scraper is None:
+            return await self._pages(request.path)
+        host, port, *_ = request.get_extra_info("peername") or ("", 0)
+        scraper = Scraper(host, port, request.headers.get("Authorization", ""))
+        if request.path == "/metrics":
+            return await self._check_scraper(scraper) or await self._pages(request.path)
+        status, body = await self._pages(request.path)
+        if not body.startswith(_CATCHING_UP):
+            return status, body
+        # A probe has no credentials, and must not count as a failed login.
+        if scraper.authorization and await self._check_scraper(scraper) is None:
+            return status, body
+        return status, _CATCHING_UP + b"the other nodes\n"
 
     def _new_server(self) -> web.Server:
         from aiohttp import web
