@@ -100,6 +100,11 @@ class Admission:
             self._runs.note_admitted(peer)
             self._admitted[peer.node_id] = peer
 
+    def has_admitted_at(self, node_id: int, endpoint: str) -> bool:
+        """Returns whether the node's latest process that this one has admitted has that address."""
+        admitted = self._admitted.get(node_id)
+        return admitted is not None and admitted.endpoint == endpoint
+
     def warnings(self) -> list[str]:
         """Describes the duplicates that were refused lately."""
         since = asyncio.get_running_loop().time() - REPORTED_FOR_S

@@ -29,7 +29,7 @@ from cluster.controller.leader_balance import BalanceOptions, LeaderBalance
 from cluster.controller.leader_reach import LeaderReach
 from cluster.controller.losses import loss_of, lost_with
 from cluster.controller.machine import CatalogMachine
-from cluster.controller.model import CONTROLLER_GROUP_ID, UnknownMachineVersion
+from cluster.controller.model import CONTROLLER_GROUP_ID, Member, UnknownMachineVersion
 from cluster.controller.partition_driver import PartitionDriver
 from cluster.controller.reconciler import Reconciler
 from cluster.controller.tables import Changes
@@ -509,6 +509,22 @@ class Cluster:
     def is_alive(self, node_id: int) -> bool:
         """Returns whether the node has been heard from recently. This node is always alive."""
         return self.host.node_alive(node_id)
+
+    def may_be_original(self, member: Member) -> bool:
+        """Returns whether the row may have the addresses of the cluster that this one was copied
+        from. That is so under a label, until the node has been heard at the row's peer address."""
+        if not self.label:
+            return False
+        if member.node_id == self.node_id:
+            return member.peer_endpoint != self.me.peer_endpoint
+        return not self.admission.has_admitted_at(member.node_id, member.peer_endpoint)
+
+    def advertised(self, member: Member) -> str:
+        """Returns the address to which clients may be sent, or "" if it `may_be_original`. They
+        would not notice that cluster, which has the same id, users and certificates."""
+        if not self.may_be_original(member):
+            return member.advertised
+        return self.me.advertised if member.node_id == self.node_id else ""
 
     def watch_absences(self, absent: Callable[[], None]) -> None:
         """Calls `absent` when a node goes down, or is added before it has been heard."""

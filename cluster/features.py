@@ -129,4 +129,5 @@ PROTECTION: Final = 30  # The catalog refuses to delete a protected topic or sub
 ATOMIC_ENTRIES: Final = 30  # One entry of a shared group can commit a whole transaction.
 EXEMPT_GROUPS_TOPIC: Final = 30  # The partitions of Kafka groups may exceed the limits.
 LONG_TIMES: Final = 30  # Leaders accept a TTL or a delay above a year from protocol adapters.
+LABELLED_LISTENERS: Final = 30  # The listeners of a node are stored with its `cluster_label`.
 REPLACED_PASSWORDS: Final = 30  # Replacing one SCRAM verifier of a user removes the other.

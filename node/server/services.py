@@ -402,7 +402,8 @@ class Services:
     def _build_admin(self) -> None:
         node_id = self._cluster.node_id
         endpoints = self._options.protocol_endpoints
-        self._tasks.start(advertise(self._objects, node_id, endpoints), name="endpoints")
+        advertising = advertise(self._objects, node_id, endpoints, self._cluster.label)
+        self._tasks.start(advertising, name="endpoints")
         tiering = TieringChecks(self._offsets, has_store=self._has_remote_store)
         self._admin = AdminService(
             self._cluster,

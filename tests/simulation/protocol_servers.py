@@ -70,7 +70,7 @@ class ProtocolNode(SimNode):
         cluster = self.cluster
         settings = dict(cluster.settings)
         if "kafka" in cluster.protocols:
-            endpoints = {"kafka": f"node-{self.node_id}:9092"}
+            endpoints = {"kafka": self.client_endpoint.replace(":9400", ":9092")}
             settings["kafka_advertise"] = endpoints["kafka"]
             if extra := cluster.extra_kafka_listeners.get(self.node_id):
                 settings |= {"kafka_listen": endpoints["kafka"], "kafka_extra_listen": extra}

@@ -30,7 +30,7 @@ from node.base.rpc.fan_out import ask_each
 from node.base.work.pace import paced
 from node.log.tiering.service import CHECK_OWNERSHIP, REPORT, TAKE_OWNERSHIP
 from node.store.metadata.catalog_access import CatalogAccess, shown
-from node.store.metadata.objects.endpoints import endpoints_of
+from node.store.metadata.objects.endpoints import endpoints_for_clients
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import INTERNAL_TOPICS
 from node.store.metadata.topics.replication import fragile_topics
@@ -147,9 +147,9 @@ class AdminCluster:
             incarnation=shown(member.incarnation),
             state=self._state(member),
             zone=member.zone,
-            client_endpoint=member.advertised,
+            client_endpoint=self.cluster.advertised(member),
             peer_endpoint=member.peer_endpoint,
-            protocol_endpoints=endpoints_of(self.access.catalog, node_id),
+            protocol_endpoints=endpoints_for_clients(self.cluster, self.access.catalog, member),
             version=member.software_version,
             machine_version=member.machine_version_max,
             replica_count=self.access.catalog.replica_count_on(node_id),

@@ -80,7 +80,7 @@ class AdminService:
         PolicyMoves(cluster, access, tasks)
         self.topics = AdminTopics(cluster, router, access, growth, tiering)
         self.metadata = MetadataService(cluster, router, access)
-        self.topology = Topology(router, access)
+        self.topology = Topology(cluster, router, access)
         self.cluster = AdminCluster(
             cluster, router, access, disk, limits, exposure, warnings, counters
         )

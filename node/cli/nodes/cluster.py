@@ -275,6 +275,8 @@ def _why_leaderless(node_id: int, seen: pb.GetClusterResponse) -> str:
 
 async def _seen_through(target: ClusterTarget, endpoint: str) -> pb.GetClusterResponse | None:
     """Returns the view through one node, or None if it does not answer."""
+    if not endpoint:
+        return None
     try:
         async with target.connect(endpoint=endpoint, timeout_s=_OTHERS_TIMEOUT_MS / 1000) as client:
             client.admin.timeout_ms = _OTHERS_TIMEOUT_MS

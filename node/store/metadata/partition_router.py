@@ -276,10 +276,11 @@ class PartitionRouter:
             return None
         node_id, term = leadership
         member = self.catalog.member(node_id)
+        advertised = "" if member is None else self._cluster.advertised(member)
         return pb.Leader(
             node_id=self.catalog.machine_of(node_id),
             worker=worker_of(self.catalog, node_id),
-            client_endpoint="" if member is None else client_endpoint(member.advertised),
+            client_endpoint=client_endpoint(advertised),
             leader_epoch=term,
         )
 

@@ -52,13 +52,14 @@ class MetadataService:
                 source = request.source_key_hash
                 row.key_hash = await self.stored_keys.choose_hash(name, source, Deadline.of(call))
         catalog = self._access.catalog
+        advertised = self._cluster.advertised
         alive = (one for one in catalog.members() if self._cluster.is_alive(one.node_id))
         return pb.GetMetadataResponse(
             cluster_id=shown(catalog.cluster_id),
             nodes=[
                 pb.NodeEndpoint(node_id=node_id, client_endpoint=endpoint, zone=workers[0].zone)
                 for node_id, workers in by_node(catalog, alive).items()
-                for endpoint in dict.fromkeys(client_endpoint(one.advertised) for one in workers)
+                for endpoint in dict.fromkeys(client_endpoint(advertised(one)) for one in workers)
             ],
             topics=[row for name in request.topics if (row := rows[name]) is not None],
             controller=self._router.leader(CONTROLLER_GROUP_ID),

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 from typing import NamedTuple
 
+from cluster.api import Cluster
 from cluster.controller.model import CONTROLLER_GROUP_ID, MemberState
 from node.base.rpc.call import Call, Deadline
 from node.store.metadata.catalog_access import CatalogAccess, shown
-from node.store.metadata.objects.endpoints import endpoints_of
+from node.store.metadata.objects.endpoints import endpoints_for_clients
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import Topic
 
@@ -47,7 +48,8 @@ class PartitionReplicas(NamedTuple):
 class Topology:
     """Serves protocols whose clients choose the node for each partition themselves."""
 
-    def __init__(self, router: PartitionRouter, access: CatalogAccess) -> None:
+    def __init__(self, cluster: Cluster, router: PartitionRouter, access: CatalogAccess) -> None:
+        self._cluster = cluster
         self._router = router
         self._access = access
         self._catalog = access.catalog
@@ -71,7 +73,7 @@ class Topology:
         return [
             NodeListener(
                 member.node_id,
-                endpoints_of(self._catalog, member.node_id).get(protocol, ""),
+                endpoints_for_clients(self._cluster, self._catalog, member).get(protocol, ""),
                 member.zone,
                 self._router.reaches(member.node_id),
             )

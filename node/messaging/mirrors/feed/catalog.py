@@ -156,7 +156,7 @@ class CatalogFeed:
         else:
             check_new_selection(request.config)
             selection = checked_selection(request.config)
-        endpoints = (client_endpoint(member.advertised) for member in catalog.machines())
+        endpoints = map(client_endpoint, map(self._context.cluster.advertised, catalog.machines()))
         response = pb.ReadCatalogResponse(
             cluster_id=catalog.cluster_id,
             machine_version=catalog.counters.machine_version,

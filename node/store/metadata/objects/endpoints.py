@@ -12,6 +12,9 @@ from collections.abc import Mapping
 from functools import partial
 from typing import NoReturn
 
+from cluster import features
+from cluster.api import Cluster
+from cluster.controller.model import Member
 from node.base.background.timing import poll_until
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
@@ -31,12 +34,30 @@ _STARTING_CHECK_S = 0.05
 
 def endpoints_of(catalog: TopicTables, node_id: int) -> dict[str, str]:
     """Returns a node's `host:port` by protocol."""
+    return dict(_stored(catalog, node_id).protocol_endpoints)
+
+
+def endpoints_for_clients(cluster: Cluster, catalog: TopicTables, member: Member) -> dict[str, str]:
+    """Works like `endpoints_of`, but omits those that a labelled copy has from its original."""
+    stored = _stored(catalog, member.node_id)
+    # A node stores its listeners a moment after it has registered.
+    has_other_label = _stored_label(catalog, cluster.label) not in ("", stored.cluster_label)
+    if has_other_label or cluster.may_be_original(member):
+        return {}
+    return dict(stored.protocol_endpoints)
+
+
+def _stored(catalog: TopicTables, node_id: int) -> NodeDefinition:
     row = catalog.object_by_name(NODE_KIND, _object_name(node_id))
-    return {} if row is None else dict(NodeDefinition.FromString(row.value).protocol_endpoints)
+    return NodeDefinition.FromString(b"" if row is None else row.value)
+
+
+def _stored_label(catalog: TopicTables, label: str) -> str:
+    return label if catalog.counters.machine_version >= features.LABELLED_LISTENERS else ""
 
 
 async def advertise(
-    objects: CatalogObjects, node_id: int, endpoints: Mapping[str, str]
+    objects: CatalogObjects, node_id: int, endpoints: Mapping[str, str], label: str
 ) -> NoReturn:
     """Keeps this node's entry equal to `endpoints`, and deletes the entries of removed nodes."""
     catalog = objects.catalog
@@ -44,8 +65,11 @@ async def advertise(
     while True:
         if catalog.member(node_id):
             try:
-                if endpoints and endpoints_of(catalog, node_id) != endpoints:
-                    update = partial(_update_command, catalog, node_id, endpoints)
+                wanted = NodeDefinition(
+                    protocol_endpoints=endpoints, cluster_label=_stored_label(catalog, label)
+                )
+                if endpoints and _stored(catalog, node_id) != wanted:
+                    update = partial(_update_command, catalog, node_id, wanted)
                     await objects.write(update, Deadline(HOLD_S))
                 without_listeners = 0 if endpoints else node_id
                 find = partial(_find_obsolete, catalog, without_listeners)
@@ -70,12 +94,12 @@ async def await_advertised(
 
 
 def _update_command(
-    catalog: TopicTables, node_id: int, endpoints: Mapping[str, str], request_id: int
+    catalog: TopicTables, node_id: int, wanted: NodeDefinition, request_id: int
 ) -> PutObject | None:
-    if endpoints_of(catalog, node_id) == endpoints:
+    if _stored(catalog, node_id) == wanted:
         return None
     row = catalog.object_by_name(NODE_KIND, _object_name(node_id))
-    value = NodeDefinition(protocol_endpoints=endpoints).SerializeToString(deterministic=True)
+    value = wanted.SerializeToString(deterministic=True)
     return PutObject.over(row, NODE_KIND, _object_name(node_id), value, request_id)
 
 
