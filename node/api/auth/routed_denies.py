@@ -13,16 +13,19 @@ dead letters or to an alternate exchange (forwards/).
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from itertools import chain, zip_longest
+from itertools import chain, islice, zip_longest
 from typing import NamedTuple
 
+from node.api.auth import server_named
 from node.api.auth.deny_rules import FORWARDING_BINDINGS_MAX, DenyRules
 from node.api.auth.forwards.endpoints import (
     Arrival,
     Endpoint,
     Forward,
+    all_queues,
     destination_of,
     exchange_endpoint,
+    exclusive_queues,
     topic_endpoint,
 )
 from node.api.auth.forwards.index import forwards_of
@@ -40,6 +43,7 @@ from node.store.metadata.topics import model
 from node.v1.mqtt_topics_pb2 import MappedFilter
 
 _RESULTS_MAX = 10_000
+_NAMES_PER_LISTING = 256
 
 
 class _Inbound(NamedTuple):
@@ -121,6 +125,8 @@ class RoutedDenies:
     def following(self, arrival: Arrival) -> Steps[list[Arrival]]:
         """Returns where messages can go next."""
         endpoint, key = arrival
+        if endpoint == all_queues(endpoint.namespace):
+            return (yield from self._queues_in(endpoint.namespace))
         forwards = forwards_of(self._catalog).table.leaving(endpoint)
         found = [Arrival(one.target, one.routing_key) for one in forwards]
         if endpoint.is_exchange:
@@ -131,6 +137,18 @@ class RoutedDenies:
                     found.append(Arrival(destination_of(binding)))
                 yield
         return found
+
+    def _queues_in(self, namespace: str) -> Steps[list[Arrival]]:
+        prefix = f"{namespace}/"
+        names = [row.name for row in self._catalog.objects_of(QUEUE_KIND)]
+        after = ""
+        while page := list(
+            islice(self._catalog.shared.queue_keys(prefix, after), _NAMES_PER_LISTING)
+        ):
+            names += page
+            after = page[-1]
+            yield
+        return [Arrival(topic_endpoint(name)) for name in names if name.startswith(prefix)]
 
     def _drop_stale_results(self) -> None:
         forwards = forwards_of(self._catalog)
@@ -241,6 +259,9 @@ class RoutedDenies:
         for binding in self._bindings_to(endpoint, topic):
             exchange = Endpoint(binding.namespace, binding.source, is_exchange=True)
             yield _Step(exchange, binding, step.is_outbound)
+        if not endpoint.is_exchange:
+            for forward in self._keyless_forwards(endpoint, topic):
+                yield _Step(forward.source, forward, step.is_outbound)
         if topic is None:
             return
         for name in former_names(topic.name, topic.former_names):
@@ -264,6 +285,21 @@ class RoutedDenies:
                     read := catalog.topic_by_id(topic_id)
                 ):
                     yield _Step(topic_endpoint(read.name), is_outbound=True)
+
+    def _keyless_forwards(self, endpoint: Endpoint, topic: model.Topic | None) -> Iterator[Forward]:
+        """Yields the forwards through the default exchange whose messages may name a queue."""
+        table = forwards_of(self._catalog).table
+        to_all = table.leading_to(all_queues(endpoint.namespace)).get(None, ())
+        to_exclusive = table.leading_to(exclusive_queues(endpoint.namespace)).get(None, ())
+        if not (to_all or to_exclusive):
+            return
+        queue = self._catalog.object_by_name(QUEUE_KIND, endpoint.resource)
+        stored = self._catalog.objects_of_topic(topic.topic_id) if topic else ()
+        if queue is not None or any(row.kind == QUEUE_KIND for row in stored):
+            yield from to_all
+        # A generated name is a reply address, which a publisher knows only from the queue's owner.
+        if queue is not None and not queue.topic_id and not server_named.has_owner(queue.name):
+            yield from to_exclusive
 
     def _inbound(self, rules: DenyRules, endpoint: Endpoint) -> Sequence[_Inbound]:
         """Returns the mappings that bring denied MQTT topics to an endpoint."""

@@ -50,15 +50,21 @@ class DeadLetterRouter:
         await plan.resolve(self.exchanges())
         for source, bits in former_sources.items():
             destinations = plan.destinations.values()
-            names = [one.queue.resource for one in destinations if one.queue]
-            names += [queue.resource for one in destinations for queue in one.redrives]
-            exposed = await self.extend_denies(plan.namespace, source, names)
+            exposed = await self.close_destinations(plan, source)
             for destination in destinations:
                 if destination.queue and destination.queue.resource in exposed:
                     destination.bits &= ~bits
                 for queue in destination.redrives:
                     if queue.resource in exposed:
                         destination.redrives[queue] &= ~bits
+
+    async def close_destinations(self, plan: RoutePlan, source: str) -> set[str]:
+        """Extends the deny entries of a queue to the destinations of a resolved plan. Returns those
+        that they still do not cover. Raises RequestRefused."""
+        destinations = plan.destinations.values()
+        names = [one.queue.resource for one in destinations if one.queue]
+        names += [queue.resource for one in destinations for queue in one.redrives]
+        return await self.extend_denies(plan.namespace, source, names)
 
     async def route(self, plan: RoutePlan, origin: DeadLetterOrigin, transit: Transit) -> Outcome:
         """Makes one attempt with a resolved plan. Raises RequestRefused."""

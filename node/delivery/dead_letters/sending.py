@@ -204,6 +204,9 @@ class LetterSender:
         plan.uses_publisher = bool(unnumbered)
         former_sources = {queue: sum(1 << index for index in letters)} if route.end_number else {}
         await self.exchanges.resolve(plan, former_sources)
+        if route.exchange == DEFAULT_EXCHANGE and route.routing_key is None:
+            # Only the letters say where they go, so no deny entry has followed them in advance.
+            await self.exchanges.close_destinations(plan, queue)
         if plan.must_arrive:
             return await self._route_owed(plan, route, origin, transit)
         return await self.exchanges.route(plan, origin, transit)

@@ -16,6 +16,7 @@ from node.api.auth.deny_rules import (
 )
 from node.api.auth.forwards.endpoints import (
     Endpoint,
+    all_queues,
 )
 from node.api.auth.forwards.table import ForwardTable
 from node.store.metadata.catalog import TopicCatalog
@@ -35,6 +36,8 @@ class Coverage:
 
     def covers(self, endpoint: Endpoint) -> bool:
         if endpoint in self.reached or self._table.leaving(endpoint):
+            return True
+        if self._table.leading_to(all_queues(endpoint.namespace)):
             return True
         topic = None if endpoint.is_exchange else self._catalog.topic_by_name(endpoint.resource)
         if topic is not None and former_names(topic.name, topic.former_names):

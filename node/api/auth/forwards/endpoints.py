@@ -40,6 +40,17 @@ class Arrival(NamedTuple):
     routing_key: str | None = None
 
 
+def all_queues(namespace: str) -> Endpoint:
+    """Stands for every queue, as the target of messages that the default exchange routes by their
+    own keys. Clients cannot declare anything with this name."""
+    return Endpoint(namespace, "amq.default", True)
+
+
+def exclusive_queues(namespace: str) -> Endpoint:
+    """Works like `all_queues`, but stands only for the exclusive queues that clients have named."""
+    return Endpoint(namespace, "amq.default")
+
+
 def topic_endpoint(resource: str) -> Endpoint:
     namespace, _, name = resource.partition("/")
     return Endpoint(namespace, name)

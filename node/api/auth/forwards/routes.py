@@ -18,7 +18,9 @@ from node.api.auth.deny_rules import (
 from node.api.auth.forwards.endpoints import (
     Endpoint,
     Forward,
+    all_queues,
     destination_of,
+    exclusive_queues,
     topic_endpoint,
 )
 from node.base.rpc.errors import ignoring
@@ -62,7 +64,9 @@ def _exchange_routes(catalog: TopicCatalog, endpoint: Endpoint) -> Routes:
     exchange = catalog.exchange(endpoint.namespace, endpoint.name)
     alternates = list[Endpoint]()
     for name in alternates_of(catalog, exchange) if exchange else ():
-        alternates += _targets(catalog, endpoint.namespace, name, None)
+        alternates += _targets(catalog, endpoint.namespace, name, None) or [
+            all_queues(endpoint.namespace)
+        ]
     bindings = catalog.bindings_from(endpoint.namespace, endpoint.name)
     forwards = tuple(Forward(endpoint, to) for to in alternates)
     return Routes(forwards, [*map(destination_of, bindings.values()), *alternates])
@@ -103,6 +107,8 @@ def _dead_letters(catalog: TopicCatalog, source: Endpoint, row: Subscription) ->
         targets += _targets(catalog, source.namespace, settings.rules.dead_letter_exchange, key)
         if not settings.rules.dead_letter_exchange and key is None:
             # Each letter goes to the queue that is named like the key with which it came.
+            # Before it is sent, that queue records the denied sources, unless it is exclusive.
+            targets.append(exclusive_queues(source.namespace))
             bindings = catalog.bindings_to(row).values()
             for binding in islice(bindings, FORWARDING_BINDINGS_MAX):
                 targets += _targets(catalog, source.namespace, "", binding.routing_key)
@@ -123,13 +129,15 @@ def _exclusive_dead_letters(
     config, _ = exclusive_config(declared, matched)
     key = config.dead_letter_routing_key if config.HasField("dead_letter_routing_key") else None
     targets = _targets(catalog, source.namespace, config.dead_letter_exchange, key)
+    if config.HasField("dead_letter_exchange") and not config.dead_letter_exchange and key is None:
+        targets.append(all_queues(source.namespace))
     return [Forward(source, to, key) for to in targets]
 
 
 def _targets(
     catalog: TopicCatalog, namespace: str, exchange: str, key: str | None
 ) -> list[Endpoint]:
-    """Without a key, the default exchange is skipped, because it would lead to all queues."""
+    """Without a key, the default exchange is skipped, because the messages choose the queue."""
     if len((exchange or key or "").encode()) > NAME_BYTES_MAX:  # Only a restore can store that.
         return []
     if exchange:
