@@ -630,7 +630,7 @@ class Services:
         transactions = TransactionApi(
             self._transactions, routing, self._consuming, admission, usage
         )
-        security = SecurityAdmin(access, usage, self.mqtt.sessions.users)
+        security = self._new_security_admin(access, usage)
         security_api = SecurityApi(security, admission)
         schedules = self._new_schedule_api()
         mqtt_admin = self._new_mqtt_admin_api(mappings, gate)
@@ -737,6 +737,10 @@ class Services:
             self._admission,
             live=self._live,
         )
+
+    def _new_security_admin(self, access: CatalogAccess, usage: NamespaceUsage) -> SecurityAdmin:
+        ldap = self._options.security.providers.ldap
+        return SecurityAdmin(access, usage, self.mqtt.sessions.users, ldap)
 
     def _new_schedule_api(self) -> ScheduleApi:
         router = self._router

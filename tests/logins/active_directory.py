@@ -13,6 +13,7 @@ from tests.logins.providers import log_in
 from tests.logins.samba import FAILURES_MAX, PASSWORD, running_samba
 
 SECOND = "Second-pass-2"
+PRIMARY = ["group:ldap:Domain Users", "group:ldap:Users"]  # The second lists the first.
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
@@ -39,15 +40,15 @@ async def name(samba):
 
 async def test_a_reset_ends_the_access_although_the_old_password_still_binds(samba, nodes, name):
     async with identities(nodes, name, PASSWORD) as ask:
-        assert await ask() == [[]] * 3
+        assert await ask() == [PRIMARY] * 3
         await samba.tool("user", "setpassword", name, f"--newpassword={SECOND}")
-        assert await log_in(samba.settings, name, PASSWORD) == (f"ldap:{name}",)
+        assert await log_in(samba.settings, name, PASSWORD) == (f"ldap:{name}", *PRIMARY)
         await until_all_see(ask, "UNAUTHENTICATED")
         async with identities(nodes, name, SECOND) as ask_with_new:
-            assert await ask_with_new() == [[]] * 3
+            assert await ask_with_new() == [PRIMARY] * 3
         assert await ask() == ["UNAUTHENTICATED"] * 3
         await samba.tool("user", "setpassword", name, f"--newpassword={PASSWORD}")
-        await until_all_see(ask, [])
+        await until_all_see(ask, PRIMARY)
     assert await samba.failures_of(name) == 0
 
 
@@ -60,15 +61,15 @@ async def test_a_reset_ends_the_access_although_the_old_password_still_binds(sam
 )
 async def test_status_and_groups_reach_a_client(samba, nodes, name, *, change, reverse, reason):
     async with identities(nodes, name, PASSWORD) as ask:
-        assert await ask() == [[]] * 3
+        assert await ask() == [PRIMARY] * 3
         await samba.tool("group", "addmembers", "writers", name)
-        await until_all_see(ask, ["group:ldap:writers"])
+        await until_all_see(ask, [*PRIMARY, "group:ldap:writers"])
         await samba.tool("user", *change, name)
         await until_all_see(ask, "UNAUTHENTICATED")
         with pytest.raises(LoginDenied, match=reason):
             await log_in(samba.settings, name, PASSWORD)
         await samba.tool("user", *reverse, name)
-        await until_all_see(ask, ["group:ldap:writers"])
+        await until_all_see(ask, [*PRIMARY, "group:ldap:writers"])
 
 
 async def test_an_outdated_client_fails_once_at_the_directory(samba, nodes, name):
@@ -78,12 +79,12 @@ async def test_an_outdated_client_fails_once_at_the_directory(samba, nodes, name
             await asyncio.sleep(1)
     assert await samba.failures_of(name) == 1
     async with identities(nodes, name, PASSWORD) as ask:
-        assert await ask() == [[]] * 3
+        assert await ask() == [PRIMARY] * 3
 
 
 async def test_a_lockout_by_somebody_else_ends_no_login(samba, nodes, name):
     async with identities(nodes, name, PASSWORD) as ask:
-        assert await ask() == [[]] * 3
+        assert await ask() == [PRIMARY] * 3
         for number in range(FAILURES_MAX):
             with pytest.raises(LoginDenied, match="the password is wrong"):
                 await log_in(samba.settings, name, f"guess {number}")
@@ -91,4 +92,4 @@ async def test_a_lockout_by_somebody_else_ends_no_login(samba, nodes, name):
             await log_in(samba.settings, name, PASSWORD)
         for _ in range(4):  # Each second has a recheck.
             await asyncio.sleep(1)
-            assert await ask() == [[]] * 3
+            assert await ask() == [PRIMARY] * 3

@@ -1,8 +1,9 @@
 """Runs Debian's OpenLDAP server on loopback, with a small directory.
 
     ou=people   alice (in writers), bob (in no group), `o,dd*(one)` (in `a,b`), two entries with
-                the uid twin, and one with the uids first and second
-    ou=groups   writers (in staff), staff (in writers, which makes a cycle), `a,b`
+                the uid twin, one with the uids first and second, and the POSIX account carol
+    ou=groups   writers (in staff), staff (in writers, which makes a cycle), `a,b`, and the POSIX
+                groups interns (of carol; in guests), users (her primary group) and wheel
 
 Every account has the password PASSWORD. As in Active Directory, a bind with an empty password
 succeeds as an anonymous one. With `has_policy`, three failed binds lock an account for good.
@@ -43,6 +44,7 @@ for package in *.deb; do dpkg-deb --extract "$package" .; done
 _CONFIG = """
 include {files}/etc/ldap/schema/core.schema
 include {files}/etc/ldap/schema/cosine.schema
+include {files}/etc/ldap/schema/nis.schema
 modulepath {files}/usr/lib/ldap
 moduleload back_mdb
 moduleload ppolicy
@@ -81,6 +83,11 @@ def _group(rdn, name, *members):
     return _entry(f"{rdn},{GROUPS}", objectClass="groupOfNames", cn=name, member=members)
 
 
+def _posix_group(name, number, *members):
+    dn = f"cn={name},{GROUPS}"
+    return _entry(dn, objectClass="posixGroup", cn=name, gidNumber=number, memberUid=members)
+
+
 def _content(*, is_alice_writer, is_alice_disabled):
     writers = [f"cn=staff,{GROUPS}", *[f"uid=alice,{PEOPLE}"] * is_alice_writer]
     return "".join(
@@ -108,6 +115,20 @@ def _content(*, is_alice_writer, is_alice_disabled):
             _account("host=one", "twin", host="one"),
             _account("host=two", "twin", host="two"),
             _account("host=three", ["first", "second"], host="three"),
+            _entry(
+                f"uid=carol,{PEOPLE}",
+                objectClass=["account", "posixAccount"],
+                uid="carol",
+                cn="root",
+                uidNumber="1000",
+                gidNumber="100",
+                homeDirectory="/home/carol",
+                userPassword=PASSWORD,
+            ),
+            _posix_group("interns", "200", "carol"),
+            _posix_group("users", "100"),
+            _posix_group("wheel", "1000", "root"),
+            _group("cn=guests", "guests", f"cn=interns,{GROUPS}"),
             _group("cn=writers", "writers", *writers),
             _group("cn=staff", "staff", f"cn=writers,{GROUPS}"),
             _group(r"cn=a\,b", "a,b", rf"uid=o\,dd*(one),{PEOPLE}"),

@@ -18,6 +18,7 @@ from tests.logins.slapd import ODD_NAME, PASSWORD, PEOPLE, running_slapd
 from tests.public_ca import StandInCa
 
 ALICE = ("ldap:alice", "group:ldap:staff", "group:ldap:writers")
+CAROL_S_GROUPS = ("group:ldap:guests", "group:ldap:interns", "group:ldap:users")
 BY_PATTERN = {"ldap_user_base": None, "ldap_user_dn": f"uid=${{username}},{PEOPLE}"}
 ALONE = {"ldap_bind_dn": None, "ldap_bind_password_file": None}
 WAYS = {"search": {}, "pattern": BY_PATTERN, "pattern without service account": BY_PATTERN | ALONE}
@@ -63,6 +64,16 @@ async def test_an_account_gets_the_directory_s_name_and_its_nested_groups(slapd,
         assert await log_in(settings, spelling) == ALICE
     assert await log_in(settings, "bob") == ("ldap:bob",)
     assert await log_in(settings, ODD_NAME) == (f"ldap:{ODD_NAME}", "group:ldap:a,b")
+
+
+@pytest.mark.parametrize("way", WAYS)
+async def test_an_account_has_its_posix_groups_and_its_primary_group(slapd, way):
+    assert await log_in(slapd.settings | WAYS[way], "CAROL") == ("ldap:carol", *CAROL_S_GROUPS)
+
+
+async def test_posix_groups_list_the_uid_and_not_the_login_name(slapd):
+    settings = slapd.settings | {"ldap_user_attribute": "cn"}
+    assert await log_in(settings, "root") == ("ldap:root", *CAROL_S_GROUPS)
 
 
 @pytest.mark.parametrize("way", WAYS)

@@ -167,6 +167,7 @@ LIBRARIES = {
     "node.api.auth.providers.ldap_account": "sansldap",
     "node.api.auth.providers.ldap_binds": "sansldap",
     "node.api.auth.providers.ldap_connection": "sansldap",
+    "node.api.auth.providers.ldap_memberships": "sansldap",
     "node.messaging.schedules.cron": "cronsim",
     "node.store.salvage": "cramjam google_crc32c xxhash",
     **dict.fromkeys(

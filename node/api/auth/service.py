@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from cluster.controller.commands import CatalogCommand, Done
@@ -13,6 +13,7 @@ from node.api.auth.access_keys import new_access_key
 from node.api.auth.imported_hashes import SaltedHash
 from node.api.auth.messages import PASSWORD_BYTES_MAX, PASSWORD_BYTES_MIN, verifier_change
 from node.api.auth.namespace_usage import NamespaceUsage
+from node.api.auth.options import LdapOptions
 from node.api.auth.tokens import digest_of, new_token
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, check_within
@@ -22,6 +23,7 @@ from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.security import commands as s
 from node.store.metadata.security.model import (
     NOTES_LENGTH_MAX,
+    AclRule,
     StoredQuota,
     StoredUser,
     UserNote,
@@ -39,6 +41,7 @@ class SecurityAdmin:
     access: CatalogAccess
     usage: NamespaceUsage
     sessions: UserSessions
+    ldap: LdapOptions | None
 
     def __post_init__(self) -> None:
         self._catalog = self.access.catalog
@@ -200,10 +203,20 @@ class SecurityAdmin:
     ) -> pb.GrantAccessResponse:
         deadline = Deadline.of(call)
         rules = messages.acl_rules(request.entries)
+        self._check_effective(rules)
         await self.access.current(deadline)
         added = sum(rule not in self._catalog.acls for rule in rules)
         await self._change_catalog(s.AddAcls(rules=rules), deadline)
         return pb.GrantAccessResponse(added=added)
+
+    def _check_effective(self, rules: Sequence[AclRule]) -> None:
+        """Refuses a deny entry on an LDAP group if no account is ever found in one."""
+        if self.ldap is None or self.ldap.group_base:
+            return
+        for rule in rules:
+            if rule.is_deny and rule.principal.startswith("group:ldap:"):
+                text = f"a deny entry on {rule.principal} has no effect without ldap_group_base"
+                raise RequestRefused("BAD_REQUEST", text)
 
     async def revoke_access(
         self, request: pb.RevokeAccessRequest, call: Call

@@ -27,6 +27,7 @@ from node.api.auth.permissions import AuthMethod, Principal
 from node.api.auth.providers.ldap_account import STATUS_ATTRIBUTES, LdapAccount
 from node.api.auth.providers.ldap_binds import LdapBinds
 from node.api.auth.providers.ldap_connection import IdleConnections, LdapConnection
+from node.api.auth.providers.ldap_memberships import MEMBERSHIP_ATTRIBUTES, group_conditions
 from node.api.auth.providers.password_guard import AccountState, PasswordGuard
 from node.api.auth.providers.provider import (
     GROUPS_MAX,
@@ -210,25 +211,39 @@ class _Steps:
     async def _groups_of(self, dn: str) -> list[str]:
         """Returns the DNs of all groups, with one search for each level of nesting."""
         groups: list[str] = []
-        members = [dn]
-        while members:
-            found = await self._groups_with(members)
+        conditions = [self._lists(dn), *await self._other_memberships(dn)]
+        while conditions:
+            found = await self._groups_matching(conditions)
             members = [group for group in dict.fromkeys(found) if group not in groups]
             for group in members:
                 self._trace(f"{'indirect ' if groups else ''}member of {group}")
             groups += members
+            conditions = [self._lists(group) for group in members]
             if len(groups) > GROUPS_MAX:
                 raise LoginDenied(f"the account has more than {GROUPS_MAX} groups")
         if not groups:
             self._trace(f"member of no group in {self._options.group_base}")
         return groups
 
-    async def _groups_with(self, members: list[str]) -> list[str]:
-        attribute = self._options.group_member_attribute
+    def _lists(self, member_dn: str) -> LDAPFilter:
+        return FilterEquality(self._options.group_member_attribute, member_dn.encode())
+
+    async def _other_memberships(self, dn: str) -> list[LDAPFilter]:
+        """Reads the entry again, so that `_find_account` gets no values but those of the name."""
+        result, entries = await self._connection.search(
+            dn, SearchScope.BASE, self._user_filter, attributes=MEMBERSHIP_ATTRIBUTES, entries_max=1
+        )
+        if not result.is_success:
+            raise ProviderFailed(f"the search for an account failed with {result}")
+        if not entries:
+            raise LoginDenied(f"{dn} no longer matches {self._user_filter}")
+        return group_conditions(entries[0])
+
+    async def _groups_matching(self, conditions: list[LDAPFilter]) -> list[str]:
         result, entries = await self._connection.search(
             self._options.group_base,
             SearchScope.SUBTREE,
-            FilterOr([FilterEquality(attribute, member.encode()) for member in members]),
+            FilterOr(conditions),
             attributes=[_NO_ATTRIBUTES],
             entries_max=GROUPS_MAX + 1,
         )

@@ -25,7 +25,7 @@ class FaultyDirectory:
 
     def __init__(self, rng):
         self._rng = rng
-        self.faulty_step = rng.randrange(10)
+        self.faulty_step = rng.randrange(11)
         self.steps = 0
         self.has_checked_password = False
 
@@ -69,6 +69,8 @@ class FaultyDirectory:
             server.search_result_entry(request.message_id, ALICE, [name])
             return
         for member in request.filter.filters:
+            if not isinstance(member, sansldap.FilterEquality):
+                continue  # There are no POSIX groups.
             if parent := PARENTS.get(member.value.decode()):
                 server.search_result_entry(request.message_id, parent, [])
 
