@@ -41,6 +41,6 @@ def _group_sid(account_sid: bytes, group_id: bytes) -> bytes:
     """The SIDs of one domain differ only in their last number (MS-DTYP 2.4.2.2)."""
     try:
         relative_id = int(group_id).to_bytes(_RELATIVE_ID_BYTES, "little")
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise ProviderFailed("the account's primaryGroupID is malformed") from None
     return account_sid[:-_RELATIVE_ID_BYTES] + relative_id
