@@ -34,7 +34,7 @@ PORTABLE = scenarios_in(
 
 def java_command(api: str, program: str, *arguments: str) -> list[str]:
     path = f"{_FOLDER}/build/{api}/classes:{_FOLDER}/build/{api}/jars/*"
-    options = ["-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-Dfile.encoding=UTF-8"]
+    options = ["-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-Dstdout.encoding=UTF-8"]
     return [*JAVA, *options, "-cp", path, program, *arguments]
 
 
