@@ -1,10 +1,10 @@
 # Builds and lints the client programs that `make test-activemq` runs. Needs Java, Maven and Node.js.
 
-PY ?= ../../.venv/bin/python
+PY ?= $(abspath ../../.venv/bin/python)
 MAVEN := mvn --batch-mode --quiet
 # A build is over before the optimizing compiler pays off.
 export MAVEN_OPTS += -XX:TieredStopAtLevel=1 -XX:+UseSerialGC
-JAVAC := javac -J-XX:TieredStopAtLevel=1 -encoding UTF-8 --release 17 -proc:none -Xlint:all,-path,-classfile -Werror
+JAVAC := javac -J-XX:TieredStopAtLevel=1 --release 25 -proc:none -Xlint:all,-path,-classfile -Werror
 BIN := node_modules/.bin
 INSTALLED := javascript/node_modules/.package-lock.json
 DJANGO := ../../.cache/programs/django/.installed

@@ -1,7 +1,7 @@
 # Builds and lints the client programs that `make test-amqp10` runs. Needs Go, Java, Maven, Node.js
 # and a C compiler.
 
-PY ?= ../../.venv/bin/python
+PY ?= $(abspath ../../.venv/bin/python)
 MAVEN := mvn --batch-mode --quiet --file java/pom.xml
 # A build is over before the optimizing compiler pays off.
 export MAVEN_OPTS += -XX:TieredStopAtLevel=1 -XX:+UseSerialGC
@@ -27,7 +27,7 @@ build/jars/.copied: java/pom.xml
 
 build/classes/.compiled: build/jars/.copied $(wildcard java/src/*.java)
 	rm -rf $(@D)
-	javac -J-XX:TieredStopAtLevel=1 --release 17 -proc:none -Xlint:all,-path,-classfile -Werror -cp 'build/jars/*' -d $(@D) java/src/*.java
+	javac -J-XX:TieredStopAtLevel=1 --release 25 -proc:none -Xlint:all,-path,-classfile -Werror -cp 'build/jars/*' -d $(@D) java/src/*.java
 	touch $@
 
 # Proton has no wheels for Linux, and compiles much faster without optimization.

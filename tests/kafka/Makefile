@@ -20,7 +20,7 @@ build/jars/.copied: java/pom.xml
 
 build/classes/ToolRunner.class: build/jars/.copied $(JAVA_SOURCES)
 	rm -rf $(@D)
-	javac -J-XX:TieredStopAtLevel=1 --release 17 -proc:none -Xlint:all,-path -Werror -cp 'build/jars/*' -d $(@D) $(JAVA_SOURCES)
+	javac -J-XX:TieredStopAtLevel=1 --release 25 -proc:none -Xlint:all,-path -Werror -cp 'build/jars/*' -d $(@D) $(JAVA_SOURCES)
 
 # The exhaustive tests build these themselves: build/streams/classes and build/flink/classes.
 .PRECIOUS: build/%/jars/.copied
@@ -31,7 +31,7 @@ build/%/jars/.copied: java/%.xml
 
 build/%/classes: build/%/jars/.copied $(wildcard java/src/*/*.java)
 	rm -rf $@
-	javac -J-XX:TieredStopAtLevel=1 --release 17 -proc:none -cp 'build/$*/jars/*' -d $@ java/src/$*/*.java
+	javac -J-XX:TieredStopAtLevel=1 --release 25 -proc:none -cp 'build/$*/jars/*' -d $@ java/src/$*/*.java
 
 lint:
 	@unformatted=$$(gofmt -l go) && test -z "$$unformatted" || { echo "run make format: $$unformatted"; exit 1; }

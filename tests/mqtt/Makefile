@@ -21,7 +21,7 @@ build/jars/.copied: java/pom.xml
 
 build/classes/.compiled: build/jars/.copied $(wildcard java/src/*.java)
 	rm -rf $(@D)
-	javac -J-XX:TieredStopAtLevel=1 -encoding UTF-8 --release 17 -proc:none -Xlint:all,-path,-classfile -Werror \
+	javac -J-XX:TieredStopAtLevel=1 --release 25 -proc:none -Xlint:all,-path,-classfile -Werror \
 	  -cp 'build/jars/*' -d $(@D) java/src/*.java
 	touch $@
 

@@ -1,6 +1,6 @@
 # Builds and lints the client programs that `make test-redis` runs. Needs Go, Java, Maven and Node.js.
 
-PY ?= ../../.venv/bin/python
+PY ?= $(abspath ../../.venv/bin/python)
 MAVEN := mvn --batch-mode --quiet --file java/pom.xml
 # A build is over before the optimizing compiler pays off.
 export MAVEN_OPTS += -XX:TieredStopAtLevel=1 -XX:+UseSerialGC
@@ -29,7 +29,7 @@ build/jars/.copied: java/pom.xml
 
 build/classes/LettuceChecks.class: build/jars/.copied java/src/LettuceChecks.java
 	rm -rf $(@D)
-	javac -J-XX:TieredStopAtLevel=1 --release 17 -proc:none -Xlint:all,-path -Werror -cp 'build/jars/*' -d $(@D) java/src/*.java
+	javac -J-XX:TieredStopAtLevel=1 --release 25 -proc:none -Xlint:all,-path -Werror -cp 'build/jars/*' -d $(@D) java/src/*.java
 
 $(FASTSTREAM): faststream-requirements.txt
 	rm -rf $(@D)

@@ -1,6 +1,6 @@
 # Builds and lints the AWS SDK programs that `make test-sqs` runs. Needs Go and Node.js.
 
-PY ?= ../../.venv/bin/python
+PY ?= $(abspath ../../.venv/bin/python)
 BIN := node_modules/.bin
 INSTALLED := javascript/node_modules/.package-lock.json
 QUERY_MODEL := build/query-model/sqs/2012-11-05/service-2.json

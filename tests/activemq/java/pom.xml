@@ -8,15 +8,15 @@
 
   <properties>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
-    <activemq.version>6.3.3</activemq.version>
-    <spring.version>7.0.8</spring.version>
+    <activemq.version>6.4.1</activemq.version>
+    <spring.version>7.1.1</spring.version>
   </properties>
 
   <dependencies>
     <dependency>
       <groupId>org.slf4j</groupId>
       <artifactId>slf4j-simple</artifactId>
-      <version>2.0.17</version>
+      <version>2.0.20</version>
     </dependency>
     <dependency>
       <groupId>org.apache.activemq</groupId>
@@ -40,7 +40,7 @@
     <profile>
       <id>javax</id>
       <properties>
-        <activemq.version>5.19.9</activemq.version>
+        <activemq.version>5.19.13</activemq.version>
         <spring.version>5.3.39</spring.version>
       </properties>
     </profile>
@@ -51,7 +51,7 @@
         <dependency>
           <groupId>org.apache.qpid</groupId>
           <artifactId>qpid-jms-client</artifactId>
-          <version>2.9.0</version>
+          <version>2.11.0</version>
         </dependency>
         <dependency>
           <groupId>org.apache.activemq</groupId>
@@ -81,19 +81,19 @@
     <plugins>
       <plugin>
         <artifactId>maven-dependency-plugin</artifactId>
-        <version>3.8.1</version>
+        <version>3.11.0</version>
       </plugin>
       <plugin>
         <groupId>com.diffplug.spotless</groupId>
         <artifactId>spotless-maven-plugin</artifactId>
-        <version>3.5.1</version>
+        <version>3.12.0</version>
         <configuration>
           <java>
             <includes>
               <include>src/**/*.java</include>
             </includes>
             <googleJavaFormat>
-              <version>1.28.0</version>
+              <version>2.0.0</version>
             </googleJavaFormat>
           </java>
         </configuration>
@@ -113,7 +113,7 @@
           <dependency>
             <groupId>com.puppycrawl.tools</groupId>
             <artifactId>checkstyle</artifactId>
-            <version>12.3.1</version>
+            <version>14.6.0</version>
           </dependency>
         </dependencies>
       </plugin>

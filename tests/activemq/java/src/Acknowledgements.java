@@ -192,10 +192,9 @@ final class Acknowledgements {
     var calls = new AtomicInteger();
     f.identifiedSession(1)
         .createDurableSubscriber(f.topic(), "audit")
-        .setMessageListener(
-            message -> {
-              throw new IllegalArgumentException("attempt " + calls.incrementAndGet());
-            });
+        .setMessageListener(message -> {
+          throw new IllegalArgumentException("attempt " + calls.incrementAndGet());
+        });
     f.send(f.topic(), f.message("poison", "scenario", f.name));
     Expect.receives(f.deadLetters(), "poison");
     Expect.equal(DELIVERIES_MAX, calls.get());

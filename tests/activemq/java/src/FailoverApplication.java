@@ -95,22 +95,21 @@ public final class FailoverApplication {
         destination instanceof Topic topic
             ? session.createDurableSubscriber(topic, "audit")
             : session.createConsumer(destination);
-    consumer.setMessageListener(
-        message -> {
-          try {
-            if (mode == Session.SESSION_TRANSACTED) {
-              // The input is consumed if and only if its copy is stored.
-              Fixture.send(session, fixture.queue("-copies"), Expect.text(message));
-              session.commit();
-            } else {
-              texts.add(Expect.text(message));
-              message.acknowledge();
-            }
-          } catch (JMSException interrupted) {
-            System.err.println("The message will be redelivered: " + interrupted);
-            retry(session);
-          }
-        });
+    consumer.setMessageListener(message -> {
+      try {
+        if (mode == Session.SESSION_TRANSACTED) {
+          // The input is consumed if and only if its copy is stored.
+          Fixture.send(session, fixture.queue("-copies"), Expect.text(message));
+          session.commit();
+        } else {
+          texts.add(Expect.text(message));
+          message.acknowledge();
+        }
+      } catch (JMSException interrupted) {
+        System.err.println("The message will be redelivered: " + interrupted);
+        retry(session);
+      }
+    });
   }
 
   /** After a failover, the client refuses sends until the open transaction is rolled back. */

@@ -11,6 +11,7 @@ import org.springframework.amqp.rabbit.core.RabbitAdmin;
 import org.springframework.amqp.rabbit.core.RabbitTemplate;
 
 /** Uses the delayed exchange of Spring AMQP as an application would. It throws if a check fails. */
+@SuppressWarnings("removal") // Spring deprecates these calls, but applications still make them.
 public final class SpringChecks {
   private static final long PATIENCE_MS = 45_000;
   private static final long DELAY_MS = 1_000;

@@ -47,12 +47,11 @@ final class RabbitChecks {
       var builder = environment.connectionBuilder().uris(uris.toArray(String[]::new));
       builder.addressSelector(all -> all.get(attempts.getAndIncrement() % all.size()));
       builder.recovery().backOffDelayPolicy(BackOffDelayPolicy.fixed(Duration.ofMillis(200)));
-      builder.listeners(
-          change -> {
-            if (change.previousState() == Resource.State.RECOVERING) {
-              recovered.complete(null);
-            }
-          });
+      builder.listeners(change -> {
+        if (change.previousState() == Resource.State.RECOVERING) {
+          recovered.complete(null);
+        }
+      });
       var checks = new RabbitChecks(builder.build(), args[2]);
       if (args[0].equals("failover")) {
         checks.failover(recovered);
@@ -116,9 +115,8 @@ final class RabbitChecks {
     connection
         .responderBuilder()
         .requestQueue(name)
-        .handler(
-            (context, request) ->
-                context.isRequesterAlive(request) ? context.message(request.body()) : null)
+        .handler((context, request) ->
+            context.isRequesterAlive(request) ? context.message(request.body()) : null)
         .build();
     var requester = connection.requesterBuilder().requestAddress().queue(name).requester().build();
     var reply = requester.publish(requester.message("ping".getBytes(UTF_8))).get(60, SECONDS);

@@ -60,11 +60,10 @@ final class SpringChecks {
       return builder ->
           builder
               .connectionSettings()
-              .addressSelector(
-                  configured -> {
-                    var node = nodes.get(attempts.getAndIncrement() % nodes.size());
-                    return new Address(node.getHost(), node.getPort());
-                  });
+              .addressSelector(configured -> {
+                var node = nodes.get(attempts.getAndIncrement() % nodes.size());
+                return new Address(node.getHost(), node.getPort());
+              });
     }
 
     @Bean

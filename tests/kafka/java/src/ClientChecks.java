@@ -64,11 +64,10 @@ public final class ClientChecks {
     try (var consumer = consumer(Map.of())) {
       var records = new ArrayList<ConsumerRecord<String, String>>();
       consumer.subscribe(List.of(name));
-      await(
-          () -> {
-            consumer.poll(POLL).forEach(records::add);
-            return records.size() >= CODECS.size() * PER_CODEC;
-          });
+      await(() -> {
+        consumer.poll(POLL).forEach(records::add);
+        return records.size() >= CODECS.size() * PER_CODEC;
+      });
       for (int offset = 0; offset < records.size(); offset++) {
         var record = records.get(offset);
         expect((long) offset, record.offset());
@@ -94,12 +93,11 @@ public final class ClientChecks {
       first.subscribe(List.of(name));
       await(() -> assigned(first) == 4);
       second.subscribe(List.of(name));
-      await(
-          () -> {
-            int kept = assigned(first);
-            expect(true, kept >= 2);
-            return assigned(second) == 2 && kept == 2;
-          });
+      await(() -> {
+        int kept = assigned(first);
+        expect(true, kept >= 2);
+        return assigned(second) == 2 && kept == 2;
+      });
     }
   }
 
@@ -124,11 +122,10 @@ public final class ClientChecks {
       expect(1L, consumer.committed(Set.of(partition)).get(partition).offset());
       var values = new ArrayList<String>();
       consumer.seek(partition, 0);
-      await(
-          () -> {
-            consumer.poll(POLL).forEach(record -> values.add(record.value()));
-            return consumer.position(partition) == 3;
-          });
+      await(() -> {
+        consumer.poll(POLL).forEach(record -> values.add(record.value()));
+        return consumer.position(partition) == 3;
+      });
       expect(List.of("value1"), values);
     }
   }

@@ -50,11 +50,10 @@ public final class ToolRunner {
     Exit.setShutdownHookAdder((name, hook) -> shutdownHooks.add(hook));
     // The first status counts, because a tool may catch Exited and exit again.
     var status = new CompletableFuture<Integer>();
-    Exit.setExitProcedure(
-        (code, message) -> {
-          status.complete(code);
-          throw new Exited();
-        });
+    Exit.setExitProcedure((code, message) -> {
+      status.complete(code);
+      throw new Exited();
+    });
     try {
       var main = Class.forName(call.main()).getMethod("main", String[].class);
       main.invoke(null, (Object) call.arguments());

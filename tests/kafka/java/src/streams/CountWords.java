@@ -34,12 +34,11 @@ public final class CountWords {
     settings.put(StreamsConfig.consumerPrefix("heartbeat.interval.ms"), 1_000);
 
     var streams = new KafkaStreams(builder.build(), settings);
-    streams.setUncaughtExceptionHandler(
-        failure -> {
-          failure.printStackTrace();
-          Runtime.getRuntime().halt(1);
-          return StreamThreadExceptionResponse.SHUTDOWN_CLIENT;
-        });
+    streams.setUncaughtExceptionHandler(failure -> {
+      failure.printStackTrace();
+      Runtime.getRuntime().halt(1);
+      return StreamThreadExceptionResponse.SHUTDOWN_CLIENT;
+    });
     streams.start();
   }
 }
