@@ -36,7 +36,7 @@ async def project(tmp_path_factory):
     version = json.loads((LIBRARY / "package.json").read_text())["version"]
     tarball = LIBRARY / f"build/quorumq-client-{version}.tgz"
     install = ["npm", "install", "--prefer-offline", "--no-audit", "--no-fund"]
-    await succeeds([*install, str(tarball), "@types/node@20"], folder)
+    await succeeds([*install, str(tarball), "@types/node@26"], folder)
     (folder / "context.d.ts").write_text(CONTEXT)
     for number, block in enumerate(code_blocks(LIBRARY / "README.md", "ts")):
         (folder / f"{number}.ts").write_text(block)

@@ -7,7 +7,7 @@ import { type Header, type OutgoingRecord, partitionForKey } from "../src/index.
 import { decodeHeader } from "../src/records/headers.js";
 import { decodeDelivery } from "../src/records/incoming.js";
 import { PreparedRecord } from "../src/records/outgoing.js";
-import { compress, decompress, loadZstd } from "../src/records/zstd.js";
+import { compress, decompress } from "../src/records/zstd.js";
 import { kafkaPartition } from "../src/transport/route.js";
 import { batchOf, deliveryOf } from "./support.js";
 
@@ -104,8 +104,7 @@ test("invalid records are rejected before they reach a batch", () => {
   for (const [record, error] of invalid) assert.throws(() => new PreparedRecord(record as OutgoingRecord), error);
 });
 
-test("only batches that shrink are compressed", async () => {
-  await loadZstd();
+test("only batches that shrink are compressed", () => {
   const serialize = (value: string) => Buffer.concat(batchOf([{ value }]).serialize(true));
   assert.equal(fromBinary(RecordBatchSchema, serialize("x")).codec, Codec.UNSPECIFIED);
   const batch = serialize("x".repeat(1000));
@@ -113,17 +112,23 @@ test("only batches that shrink are compressed", async () => {
   assert.equal(decodeDelivery("jobs", { ...deliveryOf([]), batch })[0]?.value?.length, 1000);
 });
 
-test("decompression is bounded by the size that the batch declares", async () => {
-  await loadZstd();
-  for (const size of [10, 300, 70_000]) {
+test("decompression is bounded by the size that the batch declares", () => {
+  for (const size of [1, 10, 300, 70_000]) {
     const frame = compress(Buffer.alloc(size));
     assert.equal(decompress(frame, size).length, size);
-    assert.throws(() => decompress(frame, size - 1), /declares/);
+    assert.throws(() => decompress(frame, size - 1), /larger than|holds/);
+    assert.throws(() => decompress(frame, size + 1), /holds/);
   }
   // This frame has no content size, and one run-length block of 1,000 bytes.
   const unsized = Buffer.from("28b52ffd0058431f0078", "hex");
   assert.equal(decompress(unsized, 1000).toString(), "x".repeat(1000));
   assert.throws(() => decompress(unsized, 999));
+});
+
+test("a zstd frame must be complete and have nothing after it", () => {
+  const frame = compress(Buffer.alloc(300));
+  assert.throws(() => decompress(frame.subarray(0, -1), 300));
+  assert.throws(() => decompress(Buffer.concat([frame, Buffer.from("junk")]), 300));
 });
 
 test("a truncated batch is reported as corrupt", () => {

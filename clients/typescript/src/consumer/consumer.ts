@@ -1,7 +1,6 @@
 import type { Admin } from "../admin.js";
 import { failure } from "../failures.js";
 import { integer, TIMER_MS_MAX, type WaitOptions } from "../options.js";
-import { loadZstd } from "../records/zstd.js";
 import type { Cluster } from "../transport/cluster.js";
 import { abortable, ignore, iterate, within } from "../waiting.js";
 import { type Handler, HandlerPool } from "./handling.js";
@@ -45,7 +44,7 @@ export class Consumer implements AsyncIterable<ConsumedRecord>, AsyncDisposable 
     onClose: () => void,
   ): Promise<Consumer> {
     const settings = consumerSettings(options);
-    const [route] = await Promise.all([cluster.route(topic, options), loadZstd()]);
+    const route = await cluster.route(topic, options);
     // Listing needs no partition leaders. Describing reports why the subscription is missing from the list.
     const info =
       (await admin.listSubscriptions(topic, options)).find(({ name }) => name === subscription) ??

@@ -5,7 +5,6 @@ import { failure } from "../failures.js";
 import { MessagingService, type OpenProducerResponse } from "../gen/quorumq/v1/messaging_pb.js";
 import { type CallOptions, TIMER_MS_MAX, type WaitOptions } from "../options.js";
 import { type OutgoingRecord, PreparedRecord } from "../records/outgoing.js";
-import { loadZstd } from "../records/zstd.js";
 import type { Cluster } from "../transport/cluster.js";
 import type { Route } from "../transport/route.js";
 import { abortable, ignore, Pacer } from "../waiting.js";
@@ -69,7 +68,6 @@ export class Producer implements AsyncDisposable {
   /** @internal */
   static async open(cluster: Cluster, topic: string, options: ProducerOptions, onClose: () => void): Promise<Producer> {
     const settings = producerSettings(options);
-    if (settings.compression === "zstd") await loadZstd();
     const route = await cluster.route(topic, options);
     const opened = await openIdentity(cluster, topic, options);
     return new Producer(cluster, route, settings, opened, options.name !== undefined, onClose);
@@ -194,8 +192,8 @@ export class Producer implements AsyncDisposable {
   }
 
   #waitForSpace(record: PreparedRecord, signal: AbortSignal | undefined): Promise<Receipt> {
-    const waiter: Waiter = { record: record.detach(), resolve: ignore, reject: ignore };
-    const admitted = new Promise<Receipt>((resolve, reject) => Object.assign(waiter, { resolve, reject }));
+    const { promise: admitted, ...settlers } = Promise.withResolvers<Receipt>();
+    const waiter: Waiter = { record: record.detach(), ...settlers };
     const abort = () => {
       waiter.record = undefined;
       waiter.reject(signal?.reason);

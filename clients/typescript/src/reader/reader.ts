@@ -1,7 +1,6 @@
 import { failure } from "../failures.js";
 import { type CallOptions, maxMessageBytes, type WaitOptions } from "../options.js";
 import { decodeDelivery, type ReceivedRecord } from "../records/incoming.js";
-import { loadZstd } from "../records/zstd.js";
 import type { Start } from "../start.js";
 import type { Cluster } from "../transport/cluster.js";
 import type { Route } from "../transport/route.js";
@@ -46,7 +45,7 @@ export class Reader implements AsyncIterable<ReceivedRecord>, AsyncDisposable {
     const { start = "earliest", follow = true } = options;
     const bytesMax = maxMessageBytes(options.maxMessageBytes);
     if (options.partitions?.length === 0) throw new RangeError("partitions must not be empty");
-    const [route] = await Promise.all([cluster.route(topic, options), loadZstd()]);
+    const route = await cluster.route(topic, options);
     const partitions = options.partitions ?? [...Array(route.metadata.partitionCount).keys()];
     const byPartition = start instanceof Map ? (start as ReadonlyMap<number, Start>) : undefined;
     for (const partition of [...partitions, ...(byPartition?.keys() ?? [])]) route.checkPartition(partition);
