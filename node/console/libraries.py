@@ -28,8 +28,8 @@ VENDOR = CONSOLE / "static" / "vendor"
 FILES = {
     "htm": {"dist/htm.module.js": "htm.js", "LICENSE": "htm.LICENSE.txt"},
     "preact": {
-        "dist/preact.module.js": "preact.js",
-        "hooks/dist/hooks.module.js": "preact-hooks.js",
+        "dist/preact.mjs": "preact.js",
+        "hooks/dist/hooks.mjs": "preact-hooks.js",
         "LICENSE": "preact.LICENSE.txt",
     },
     "uplot": {

@@ -124,7 +124,7 @@ function adapterData(protocolData) {
 async function inflated(bytes) {
   const stream = new Blob([bytes.slice()]).stream().pipeThrough(new DecompressionStream("deflate"));
   const [reader, output] = [stream.getReader(), new Uint8Array(BODY_BYTES_MAX)];
-  for (let size = 0; ; ) {
+  for (let size = 0; ;) {
     const { done, value } = await reader.read();
     if (done) return output.subarray(0, size);
     if (size + value.length > BODY_BYTES_MAX) await reader.cancel();
