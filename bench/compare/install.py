@@ -94,7 +94,7 @@ def require(*programs: str) -> None:
 def compile_c(source: Path, target: Path, *flags: str) -> Path:
     """Builds one C file, and returns `target`."""
     require("cc")
-    command = ["cc", "-O2", *flags, "-o", str(target), str(source)]
+    command = ["cc", "-std=c23", "-O2", *flags, "-o", str(target), str(source)]
     if code := subprocess.run(command, check=False).returncode:
         raise ClusterFailed(f"cannot build {source.name}: cc exited with code {code}")
     return target

@@ -1,5 +1,6 @@
 // Counts what Python cannot count itself. The probe loads this library with ctypes.
 
+#define _GNU_SOURCE
 #include <linux/perf_event.h>
 #include <stddef.h>
 #include <sys/syscall.h>

@@ -20,7 +20,7 @@ from enum import IntEnum
 from pathlib import Path
 
 _HERE = Path(__file__).parent
-_FLAGS = ("-std=c11", "-O2", "-pthread")
+_FLAGS = ("-std=c23", "-O2", "-pthread")
 
 
 class Requests(IntEnum):

@@ -346,7 +346,7 @@ static void *work(void *unused) {
     }
     free(buffer);
     free(request.answer);
-    return NULL;
+    return nullptr;
 }
 
 /* ---- Mounting and commands ---- */
@@ -361,7 +361,7 @@ static int attach(void) {
     if (mount("quorumq-disk", mount_path, "fuse.quorumq-disk", MS_NOSUID | MS_NODEV, options) != 0)
         return -errno;
     for (int i = 0; i < WORKERS; i++)
-        pthread_create(&workers[i], NULL, work, NULL);
+        pthread_create(&workers[i], nullptr, work, nullptr);
     return 0;
 }
 
@@ -373,7 +373,7 @@ static int detach(void) {
         usleep(10000);
     }
     for (int i = 0; i < WORKERS; i++)
-        pthread_join(workers[i], NULL);
+        pthread_join(workers[i], nullptr);
     close(device);
     return 0;
 }

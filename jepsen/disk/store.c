@@ -17,7 +17,7 @@ static uint64_t used_bytes, capacity_bytes, usual_capacity_bytes;
 static uint64_t random_state;
 
 static void *checked(void *memory) {
-    if (memory == NULL) {
+    if (memory == nullptr) {
         fprintf(stderr, "the disk has no memory left\n");
         abort();
     }
@@ -71,7 +71,7 @@ static void release(struct inode *inode, uint64_t references) {
     used_bytes -= inode->allocated;
     free(inode->images);
     free(inode->image_of);
-    inodes[inode->number] = NULL;
+    inodes[inode->number] = nullptr;
     free(inode);
 }
 
@@ -92,7 +92,7 @@ static struct name *find(const struct names *names, const char *text) {
     for (size_t i = 0; i < names->count; i++)
         if (strcmp(names->list[i].text, text) == 0)
             return &names->list[i];
-    return NULL;
+    return nullptr;
 }
 
 static void touch(struct inode *folder) {
@@ -132,12 +132,12 @@ int store_open(const char *folder) {
 }
 
 struct inode *store_inode(uint64_t number) {
-    return number > 0 && number <= last_number ? inodes[number] : NULL;
+    return number > 0 && number <= last_number ? inodes[number] : nullptr;
 }
 
 struct inode *store_look_up(const struct inode *folder, const char *name) {
     struct name *found = find(&folder->live, name);
-    return found ? found->inode : NULL;
+    return found ? found->inode : nullptr;
 }
 
 void store_forget(struct inode *inode, uint64_t lookups) {
@@ -201,7 +201,7 @@ int store_rename(struct inode *from, const char *name, struct inode *to, const c
 
 static struct image *image_at(const struct inode *file, uint64_t page) {
     uint32_t place = page < file->page_count ? file->image_of[page] : 0;
-    return place ? &file->images[place - 1] : NULL;
+    return place ? &file->images[place - 1] : nullptr;
 }
 
 static struct image *add_image(struct inode *file, uint64_t page) {

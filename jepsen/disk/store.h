@@ -3,7 +3,6 @@
 #ifndef STORE_H
 #define STORE_H
 
-#include <stdbool.h>
 #include <stdint.h>
 #include <sys/types.h>
 #include <time.h>

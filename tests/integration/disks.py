@@ -45,5 +45,5 @@ def hang_while_present(node, flag):
         pytest.skip("needs a C compiler")
     library = flag.with_name("hanging_flush.so")
     source = Path(__file__).with_name("hanging_flush.c")
-    subprocess.run(["cc", "-shared", "-fPIC", source, "-o", library], check=True)
+    subprocess.run(["cc", "-std=c23", "-shared", "-fPIC", source, "-o", library], check=True)
     node.environment |= {"LD_PRELOAD": str(library), "HANG_WHILE_PRESENT": str(flag)}

@@ -1,5 +1,6 @@
 // A library for LD_PRELOAD that holds each flush back while the file HANG_WHILE_PRESENT exists.
 
+#define _GNU_SOURCE
 #include <stdlib.h>
 #include <sys/syscall.h>
 #include <unistd.h>

@@ -17,10 +17,10 @@ static struct totals {
 } *totals;
 static int64_t flush_ns;
 
-__attribute__((constructor)) static void start(void) {
+[[gnu::constructor]] static void start(void) {
     flush_ns = atoll(getenv("BENCH_FLUSH_US")) * 1000;
     int file = open(getenv("BENCH_FLUSH_TOTALS"), O_RDWR);
-    totals = mmap(NULL, sizeof *totals, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
+    totals = mmap(nullptr, sizeof *totals, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
     if (totals == MAP_FAILED) abort();
     close(file);
 }
@@ -36,7 +36,7 @@ static int flush_slowly(long call, int file) {
     int result = syscall(call, file);
     int64_t end_ns = began_ns + flush_ns;
     struct timespec end = {end_ns / 1000000000, end_ns % 1000000000};
-    while (clock_nanosleep(CLOCK_MONOTONIC, TIMER_ABSTIME, &end, NULL) == EINTR) continue;
+    while (clock_nanosleep(CLOCK_MONOTONIC, TIMER_ABSTIME, &end, nullptr) == EINTR) continue;
     totals->flushes++;
     totals->ns += now_ns() - began_ns;
     return result;

@@ -43,7 +43,7 @@ int main(int argc, char **argv) {
         }
         // While the ring is full, packets wait in the device's queue.
         struct pollfd tun = {TUN, received - sent < PACKETS_MAX ? POLLIN : 0, 0};
-        if (ppoll(&tun, 1, sent < received ? &wait : NULL, NULL) <= 0) continue;
+        if (ppoll(&tun, 1, sent < received ? &wait : nullptr, nullptr) <= 0) continue;
         struct packet *next = &ring[received % PACKETS_MAX];
         next->size = read(TUN, next->data, sizeof next->data);
         if (next->size < 0) return 1;
