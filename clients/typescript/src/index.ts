@@ -1,4 +1,5 @@
 /// <reference lib="esnext.disposable" preserve="true" />
+/// <reference types="node" preserve="true" />
 
 export type { Admin, ChangeOptions, SubscriptionSettings, TopicSettings } from "./admin.js";
 export { type Client, connect } from "./client.js";
