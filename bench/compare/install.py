@@ -157,7 +157,7 @@ def build_activemq_programs(cache: Path) -> str:
     digest = hashlib.sha256(b"".join(map(Path.read_bytes, sources))).hexdigest()[:12]
     jars = broker_folder(ACTIVEMQ_PROTOCOL, cache)
     classes = jars / f"classes-{digest}"
-    command = ["javac", "--release", "17", "-proc:none", "-cp", f"{jars}/*", "-d", str(classes)]
+    command = ["javac", "--release", "25", "-proc:none", "-cp", f"{jars}/*", "-d", str(classes)]
     install_once(classes, [*command, *map(str, sources)])
     return f"{classes}:{jars}/*"
 

@@ -18,7 +18,7 @@ build/library.jar: $(LIBRARY)
 build/adapter: build/library.jar $(ADAPTER)
 	printf -- '-cp "%s"\n' "$(CURDIR)/build/classes:$(CURDIR)/$<:$$(cat build/dependencies)" > build/arguments
 	rm -rf build/classes
-	javac -J-XX:TieredStopAtLevel=1 --release 17 -proc:none -Xlint:all,-path -Werror @build/arguments \
+	javac -J-XX:TieredStopAtLevel=1 --release 25 -proc:none -Xlint:all,-path -Werror @build/arguments \
 		-d build/classes $(filter %.java,$(ADAPTER))
 	install -m 755 src/adapter/adapter.sh $@
 

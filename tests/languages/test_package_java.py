@@ -22,14 +22,14 @@ POM = """\
   <artifactId>jobs</artifactId>
   <version>1.0</version>
   <properties>
-    <maven.compiler.release>17</maven.compiler.release>
+    <maven.compiler.release>25</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
   </properties>
   <dependencies>{dependency}</dependencies>
   <build>
     <plugins>
-      <plugin><artifactId>maven-compiler-plugin</artifactId><version>3.14.1</version></plugin>
-      <plugin><artifactId>maven-dependency-plugin</artifactId><version>3.8.1</version></plugin>
+      <plugin><artifactId>maven-compiler-plugin</artifactId><version>3.16.0</version></plugin>
+      <plugin><artifactId>maven-dependency-plugin</artifactId><version>3.11.0</version></plugin>
     </plugins>
   </build>
 </project>
@@ -100,5 +100,6 @@ async def test_a_new_project_runs_the_quick_start(cluster, tmp_path):
     await succeeds(build, project, MAVEN_OPTS=MAVEN_JVM)
     dependencies = (project / "dependencies").read_text()
 
-    java = ["java", QUICK_JVM, "-cp", os.pathsep.join(["target/classes", dependencies])]
+    class_path = os.pathsep.join(["target/classes", dependencies])
+    java = ["java", QUICK_JVM, "--enable-native-access=ALL-UNNAMED", "-cp", class_path]
     await check_quick_start(cluster, project, producer=[*java, "Produce"], worker=[*java, "Work"])

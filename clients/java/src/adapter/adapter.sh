@@ -5,6 +5,7 @@
 # than they save. Netty must allocate direct memory where the JVM counts it, for bench.memory.
 build=$(dirname "$0")
 exec java -XX:TieredStopAtLevel=1 -XX:+UseSerialGC -Xms256m -XX:-UsePerfData \
+  --enable-native-access=ALL-UNNAMED \
   -Dio.grpc.netty.shaded.io.netty.maxDirectMemory=0 \
   -Dorg.slf4j.simpleLogger.defaultLogLevel=warn \
   @"$build/arguments" io.quorumq.adapter.Adapter

@@ -93,14 +93,13 @@ final class Json {
         json.put("type", type.getKey());
       }
     }
-    Object value = header.value();
-    if (value instanceof byte[] bytes) {
-      value = base64(bytes);
-    } else if (value instanceof Long number) {
-      value = number.toString();
-    } else if (value instanceof Instant time) {
-      value = time.toEpochMilli();
-    }
+    Object value =
+        switch (header.value()) {
+          case byte[] bytes -> base64(bytes);
+          case Long number -> number.toString();
+          case Instant time -> time.toEpochMilli();
+          case null, default -> header.value();
+        };
     json.put("value", value);
     return json;
   }

@@ -53,11 +53,11 @@ final class QueueLedger extends Ledger {
     }
 
     LeasedRecord first() {
-      return records.get(0);
+      return records.getFirst();
     }
 
     LeasedRecord last() {
-      return records.get(records.size() - 1);
+      return records.getLast();
     }
 
     boolean continuesWith(LeasedRecord record, Settlement other) {
