@@ -45,11 +45,10 @@ public final class JmsLoad {
   /** Runs commands until the input ends. */
   public static void main(String[] arguments) throws Exception {
     Thread.currentThread()
-        .setUncaughtExceptionHandler(
-            (thread, error) -> {
-              error.printStackTrace();
-              System.exit(1); // The threads of open connections would keep the process alive.
-            });
+        .setUncaughtExceptionHandler((thread, error) -> {
+          error.printStackTrace();
+          System.exit(1); // The threads of open connections would keep the process alive.
+        });
     var input = new BufferedReader(new InputStreamReader(System.in, UTF_8));
     String line;
     while ((line = input.readLine()) != null) {
@@ -84,14 +83,13 @@ public final class JmsLoad {
       connections.add(connect());
       var session = session(connections.get(i));
       var producer = session.createProducer(queue);
-      tasks.add(
-          () -> {
-            long end = System.nanoTime() + TimeUnit.MILLISECONDS.toNanos(durationMs);
-            while (System.nanoTime() < end) {
-              producer.send(numbered(session, sent.getAndIncrement()));
-            }
-            return null;
-          });
+      tasks.add(() -> {
+        long end = System.nanoTime() + TimeUnit.MILLISECONDS.toNanos(durationMs);
+        while (System.nanoTime() < end) {
+          producer.send(numbered(session, sent.getAndIncrement()));
+        }
+        return null;
+      });
     }
     var threads = Executors.newFixedThreadPool(producers);
     long began = System.nanoTime();
@@ -155,15 +153,14 @@ public final class JmsLoad {
     var received = new AtomicInteger();
     for (var session : sessions) {
       var consumer = session.createConsumer(queue);
-      consumer.setMessageListener(
-          message -> {
-            seen.add(numberOf(message));
-            int mark = Arrays.binarySearch(marks, received.incrementAndGet());
-            if (mark >= 0) {
-              times.set(mark, System.nanoTime());
-            }
-            missing.countDown();
-          });
+      consumer.setMessageListener(message -> {
+        seen.add(numberOf(message));
+        int mark = Arrays.binarySearch(marks, received.incrementAndGet());
+        if (mark >= 0) {
+          times.set(mark, System.nanoTime());
+        }
+        missing.countDown();
+      });
     }
     if (!missing.await(PATIENCE_MS, TimeUnit.MILLISECONDS) || seen.size() != messages) {
       throw new IllegalStateException((messages - seen.size()) + " messages did not arrive");

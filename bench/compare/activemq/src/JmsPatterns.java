@@ -38,15 +38,14 @@ final class JmsPatterns {
     var tasks = new ArrayList<Callable<Void>>();
     for (int i = 0; i < clients; i++) {
       var operation = prepare(pattern);
-      tasks.add(
-          () -> {
-            long end = System.nanoTime() + TimeUnit.MILLISECONDS.toNanos(durationMs);
-            while (System.nanoTime() < end) {
-              operation.run();
-              done.incrementAndGet();
-            }
-            return null;
-          });
+      tasks.add(() -> {
+        long end = System.nanoTime() + TimeUnit.MILLISECONDS.toNanos(durationMs);
+        while (System.nanoTime() < end) {
+          operation.run();
+          done.incrementAndGet();
+        }
+        return null;
+      });
     }
     var threads = Executors.newFixedThreadPool(clients);
     long began = System.nanoTime();

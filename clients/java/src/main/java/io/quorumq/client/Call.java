@@ -231,11 +231,10 @@ final class Call<Q, R> extends ClientCall.Listener<R> {
     } else if (status.getCode() == Status.Code.DEADLINE_EXCEEDED || cluster.isClosed()) {
       report(Errors.retriable("UNREACHABLE", "cannot connect to " + node.endpoint + " in time"));
     } else {
-      cluster.loop.workers.execute(
-          () -> {
-            QuorumqException cause = TlsDiagnosis.explain(node.endpoint, cluster.security, status);
-            cluster.loop.execute(() -> report(cause));
-          });
+      cluster.loop.workers.execute(() -> {
+        QuorumqException cause = TlsDiagnosis.explain(node.endpoint, cluster.security, status);
+        cluster.loop.execute(() -> report(cause));
+      });
     }
   }
 

@@ -77,11 +77,10 @@ final class Cluster {
   private Request<GetMetadataRequest, GetMetadataResponse> metadata(
       GetMetadataRequest.Builder request, Function<GetMetadataResponse, Stream<Error>> errors) {
     return request(AdminServiceGrpc.getGetMetadataMethod(), request.build())
-        .failOn(
-            response -> {
-              learn(response);
-              return errors.apply(response);
-            });
+        .failOn(response -> {
+          learn(response);
+          return errors.apply(response);
+        });
   }
 
   private Error topicError(String name, TopicMetadata topic) {

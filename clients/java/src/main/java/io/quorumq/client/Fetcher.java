@@ -310,10 +310,9 @@ final class Fetcher implements Call.Listener<ReadResponse> {
     List<FieldViolation> violations = error.details().getFieldViolationsList();
     List<Integer> named =
         IntStream.range(0, requested.size())
-            .filter(
-                index ->
-                    violations.stream()
-                        .anyMatch(one -> one.getField().startsWith("partitions[" + index + "].")))
+            .filter(index ->
+                violations.stream()
+                    .anyMatch(one -> one.getField().startsWith("partitions[" + index + "].")))
             .mapToObj(requested::get)
             .toList();
     return named.isEmpty() ? List.copyOf(offsets.keySet()) : named;

@@ -106,17 +106,16 @@ final class Inbox {
   /** Runs a listener, and hands out no record until it has returned. */
   void announce(IntConsumer listener, int partition) {
     pendingListeners++;
-    listeners.execute(
-        () -> {
-          try {
-            listener.accept(partition);
-          } finally {
-            synchronized (this) {
-              pendingListeners--;
-              notifyAll();
-            }
-          }
-        });
+    listeners.execute(() -> {
+      try {
+        listener.accept(partition);
+      } finally {
+        synchronized (this) {
+          pendingListeners--;
+          notifyAll();
+        }
+      }
+    });
   }
 
   /** Returns the next record, or null after the deadline or once the consumer has stopped. */

@@ -351,12 +351,11 @@ final class QueueLedger extends Ledger {
   /** Returns the last lease that has arrived from each partition. */
   ReceivedLeases received() {
     ReceivedLeases.Builder leases = ReceivedLeases.newBuilder();
-    partitions.forEach(
-        (number, partition) -> {
-          if (partition.lastLeaseId != 0) {
-            leases.addLastLeaseIdsBuilder().setPartition(number).setLeaseId(partition.lastLeaseId);
-          }
-        });
+    partitions.forEach((number, partition) -> {
+      if (partition.lastLeaseId != 0) {
+        leases.addLastLeaseIdsBuilder().setPartition(number).setLeaseId(partition.lastLeaseId);
+      }
+    });
     return leases.build();
   }
 

@@ -117,12 +117,11 @@ public final class RecordReader implements AutoCloseable, Iterable<StoredRecord>
   public void commit(String subscription) {
     var request = CommitRequest.newBuilder().setTopic(topic.name).setTopicId(topic.id());
     synchronized (fetcher) {
-      positions.forEach(
-          (partition, offset) ->
-              request
-                  .addPositionsBuilder()
-                  .setPartition(partition)
-                  .setPosition(skipped.getOrDefault(partition, offset)));
+      positions.forEach((partition, offset) ->
+          request
+              .addPositionsBuilder()
+              .setPartition(partition)
+              .setPosition(skipped.getOrDefault(partition, offset)));
     }
     cluster
         .request(

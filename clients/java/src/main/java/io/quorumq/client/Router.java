@@ -114,12 +114,11 @@ final class Router {
       Map<Integer, Batch> pieces =
           one.batch().reroute(one.queue().partition, key -> Partitioner.partition(key, routing));
       buffer.replace(one.batch(), pieces.values());
-      pieces.forEach(
-          (partition, piece) -> {
-            PartitionQueue target = queue(partition, !one.queue().hasIdentity());
-            target.addSealed(piece);
-            offer.accept(target);
-          });
+      pieces.forEach((partition, piece) -> {
+        PartitionQueue target = queue(partition, !one.queue().hasIdentity());
+        target.addSealed(piece);
+        offer.accept(target);
+      });
     }
   }
 

@@ -112,14 +112,13 @@ final class SendBuffer {
     long memory = batch.memory();
     unresolved.remove(batch);
     notifyAll();
-    callbacks.execute(
-        () -> {
-          completion.accept(futures);
-          synchronized (this) {
-            used -= memory;
-            notifyAll();
-          }
-        });
+    callbacks.execute(() -> {
+      completion.accept(futures);
+      synchronized (this) {
+        used -= memory;
+        notifyAll();
+      }
+    });
   }
 
   /** Waits until all current batches have an outcome, or until the deadline. */

@@ -371,14 +371,13 @@ final class Sender {
 
     @Override
     public void onMessage(ProduceStreamResponse message) {
-      locked(
-          () -> {
-            Attempt attempt = attempts.remove(message.getProduced().getRequestId());
-            if (attempt != null) {
-              replied(attempt.route(), attempt.batch(), message.getProduced());
-              pump.ring();
-            }
-          });
+      locked(() -> {
+        Attempt attempt = attempts.remove(message.getProduced().getRequestId());
+        if (attempt != null) {
+          replied(attempt.route(), attempt.batch(), message.getProduced());
+          pump.ring();
+        }
+      });
     }
 
     @Override

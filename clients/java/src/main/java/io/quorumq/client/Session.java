@@ -359,17 +359,16 @@ final class Session implements Call.Listener<ConsumeResponse>, Ledger.Origin {
 
   @Override
   public void onEnd(QuorumqException error) {
-    locked(
-        () -> {
-          if (error == null && phase == Phase.CLOSE_SENT) {
-            end(null);
-          } else {
-            streamEnded(
-                error != null
-                    ? error
-                    : Errors.inDoubt("CONNECTION_LOST", call.node.endpoint + " ended the stream"));
-          }
-        });
+    locked(() -> {
+      if (error == null && phase == Phase.CLOSE_SENT) {
+        end(null);
+      } else {
+        streamEnded(
+            error != null
+                ? error
+                : Errors.inDoubt("CONNECTION_LOST", call.node.endpoint + " ended the stream"));
+      }
+    });
   }
 
   private void streamEnded(QuorumqException cause) {

@@ -256,22 +256,21 @@ final class StreamLedger extends Ledger {
 
   @Override
   void sendDue(Consumer<ConsumeRequest> send, long now) {
-    assignments.forEach(
-        (partition, assignment) -> {
-          long position = assignment.reached();
-          if (position > assignment.sent && now < assignment.pausedUntil) {
-            wakeAt.accept(assignment.pausedUntil);
-          } else if (position > assignment.sent) {
-            assignment.sent = position;
-            assignment.everSent = Math.max(assignment.everSent, position);
-            unanswered.computeIfAbsent(partition, key -> new ArrayDeque<>()).add(assignment);
-            var commit = CommitPosition.newBuilder().setPartition(partition).setPosition(position);
-            send.accept(
-                ConsumeRequest.newBuilder()
-                    .setCommit(commit.setGeneration(assignment.generation))
-                    .build());
-          }
-        });
+    assignments.forEach((partition, assignment) -> {
+      long position = assignment.reached();
+      if (position > assignment.sent && now < assignment.pausedUntil) {
+        wakeAt.accept(assignment.pausedUntil);
+      } else if (position > assignment.sent) {
+        assignment.sent = position;
+        assignment.everSent = Math.max(assignment.everSent, position);
+        unanswered.computeIfAbsent(partition, key -> new ArrayDeque<>()).add(assignment);
+        var commit = CommitPosition.newBuilder().setPartition(partition).setPosition(position);
+        send.accept(
+            ConsumeRequest.newBuilder()
+                .setCommit(commit.setGeneration(assignment.generation))
+                .build());
+      }
+    });
   }
 
   void committed(CommitResult result, long now) {
@@ -307,15 +306,14 @@ final class StreamLedger extends Ledger {
   @Override
   void beginStream(OpenSession.Builder open) {
     unanswered.clear();
-    assignments.forEach(
-        (partition, assignment) -> {
-          assignment.sent = assignment.committed;
-          assignment.confirmed = false;
-          open.addLastOffsetsBuilder()
-              .setPartition(partition)
-              .setGeneration(assignment.generation)
-              .setNextOffset(assignment.nextOffset);
-        });
+    assignments.forEach((partition, assignment) -> {
+      assignment.sent = assignment.committed;
+      assignment.confirmed = false;
+      open.addLastOffsetsBuilder()
+          .setPartition(partition)
+          .setGeneration(assignment.generation)
+          .setNextOffset(assignment.nextOffset);
+    });
   }
 
   @Override

@@ -101,15 +101,14 @@ final class Topic {
 
   /** Fetches partitions, leaders and limits in the background. Any thread may call this. */
   void refresh() {
-    cluster.loop.execute(
-        () -> {
-          if (Time.now() >= refreshAt) {
-            refreshAt = Time.NEVER;
-            cluster.rotate();
-            var request = cluster.metadata(name).timeout(Duration.ofSeconds(5));
-            request.start().whenComplete((response, error) -> refreshed(response));
-          }
-        });
+    cluster.loop.execute(() -> {
+      if (Time.now() >= refreshAt) {
+        refreshAt = Time.NEVER;
+        cluster.rotate();
+        var request = cluster.metadata(name).timeout(Duration.ofSeconds(5));
+        request.start().whenComplete((response, error) -> refreshed(response));
+      }
+    });
   }
 
   /** Ignores failures, because the requests that need the topic report them. */

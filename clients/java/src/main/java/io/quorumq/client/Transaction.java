@@ -119,10 +119,9 @@ public final class Transaction implements AutoCloseable {
    * commits. It suits {@link RecordReader#positions}; consumers use {@link #ack}.
    */
   public void setPositions(String topic, String subscription, Map<Integer, Long> positions) {
-    positions.forEach(
-        (partition, offset) ->
-            Arguments.require(
-                partition >= 0 && offset >= 0, "partitions and positions must not be negative"));
+    positions.forEach((partition, offset) ->
+        Arguments.require(
+            partition >= 0 && offset >= 0, "partitions and positions must not be negative"));
     add(() -> inputs.setPositions(topic, subscription, positions));
   }
 

@@ -57,22 +57,19 @@ final class TransactionInputs {
       throw notHeld(refused);
     }
     Collected all = new Collected(new ArrayList<>(), new ArrayList<>());
-    pledged.forEach(
-        (ledger, records) -> {
-          records.sort(IN_ORDER);
-          CompletableFuture<Void> change = tryCollect(ledger, records, deadline, all);
-          for (; change != null; change = tryCollect(ledger, records, deadline, all)) {
-            Time.await(change);
-          }
-        });
-    positions.forEach(
-        (key, offsets) -> {
-          var request = CommitRequest.newBuilder().setTopic(key.get(0)).setSubscription(key.get(1));
-          offsets.forEach(
-              (partition, offset) ->
-                  request.addPositionsBuilder().setPartition(partition).setPosition(offset));
-          all.positions().add(request.build());
-        });
+    pledged.forEach((ledger, records) -> {
+      records.sort(IN_ORDER);
+      CompletableFuture<Void> change = tryCollect(ledger, records, deadline, all);
+      for (; change != null; change = tryCollect(ledger, records, deadline, all)) {
+        Time.await(change);
+      }
+    });
+    positions.forEach((key, offsets) -> {
+      var request = CommitRequest.newBuilder().setTopic(key.get(0)).setSubscription(key.get(1));
+      offsets.forEach((partition, offset) ->
+          request.addPositionsBuilder().setPartition(partition).setPosition(offset));
+      all.positions().add(request.build());
+    });
     return all;
   }
 
@@ -156,29 +153,27 @@ final class TransactionInputs {
   }
 
   void committed() {
-    end(
-        (ledger, record) -> {
-          if (ledger instanceof StreamLedger) {
-            record.pledgedTo = null;
-            record.ack(); // The ordinary commit of the same position frees the window.
-          } else {
-            ledger.inbox.move(record, LeasedRecord.State.CONFIRMED);
-          }
-        });
+    end((ledger, record) -> {
+      if (ledger instanceof StreamLedger) {
+        record.pledgedTo = null;
+        record.ack(); // The ordinary commit of the same position frees the window.
+      } else {
+        ledger.inbox.move(record, LeasedRecord.State.CONFIRMED);
+      }
+    });
   }
 
   /** Gives the records back with a release or a retry. */
   void aborted(Settlement action) {
-    end(
-        (ledger, record) -> {
-          if (ledger instanceof StreamLedger stream) {
-            boolean failed = action.hasRetry();
-            stream.rewind(record, failed ? PAUSE : 0, other -> failed && other.pledgedTo == this);
-          } else {
-            record.pledgedTo = null;
-            ledger.settle(record, action);
-          }
-        });
+    end((ledger, record) -> {
+      if (ledger instanceof StreamLedger stream) {
+        boolean failed = action.hasRetry();
+        stream.rewind(record, failed ? PAUSE : 0, other -> failed && other.pledgedTo == this);
+      } else {
+        record.pledgedTo = null;
+        ledger.settle(record, action);
+      }
+    });
   }
 
   /**
@@ -186,31 +181,29 @@ final class TransactionInputs {
    * consumer of a stream cannot tell where to continue, so it ends.
    */
   void abandon(QuorumqException error) {
-    end(
-        (ledger, record) -> {
-          if (ledger instanceof StreamLedger) {
-            ledger.origin.fail(error);
-          } else {
-            record.pledgedTo = null;
-            record.release();
-          }
-        });
+    end((ledger, record) -> {
+      if (ledger instanceof StreamLedger) {
+        ledger.origin.fail(error);
+      } else {
+        record.pledgedTo = null;
+        record.release();
+      }
+    });
   }
 
   /** Applies the action, in order, to each record that its consumer still holds by then. */
   private void end(BiConsumer<Ledger, LeasedRecord> action) {
-    pledged.forEach(
-        (ledger, records) -> {
-          records.sort(IN_ORDER);
-          synchronized (ledger.inbox) {
-            ledger.inbox.markActive();
-            for (LeasedRecord record : records) {
-              if (record.isUnsettled()) {
-                action.accept(ledger, record);
-              }
-            }
+    pledged.forEach((ledger, records) -> {
+      records.sort(IN_ORDER);
+      synchronized (ledger.inbox) {
+        ledger.inbox.markActive();
+        for (LeasedRecord record : records) {
+          if (record.isUnsettled()) {
+            action.accept(ledger, record);
           }
-        });
+        }
+      }
+    });
     pledged.clear();
   }
 }

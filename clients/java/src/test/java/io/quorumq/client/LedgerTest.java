@@ -67,11 +67,10 @@ class LedgerTest {
   private List<LeasedRecord> assign(int generation, int count) {
     Delivery delivery =
         Delivery.newBuilder().setGeneration(generation).setNextOffset(count).build();
-    return takeAll(
-        () -> {
-          stream.assigned(Assigned.newBuilder().setGeneration(generation).build());
-          stream.deliver(delivery, stored(count), 0);
-        });
+    return takeAll(() -> {
+      stream.assigned(Assigned.newBuilder().setGeneration(generation).build());
+      stream.deliver(delivery, stored(count), 0);
+    });
   }
 
   private static List<ConsumeRequest> requests(Ledger ledger, long now) {
@@ -84,9 +83,8 @@ class LedgerTest {
     List<String> ranges = new ArrayList<>();
     for (Settlement one : settle.getSettlementsList()) {
       one.getRangesList()
-          .forEach(
-              range ->
-                  ranges.add(one.getActionCase() + " " + range.getFirst() + "-" + range.getLast()));
+          .forEach(range ->
+              ranges.add(one.getActionCase() + " " + range.getFirst() + "-" + range.getLast()));
     }
     return ranges;
   }

@@ -102,10 +102,9 @@ class RecordsTest {
             builder -> builder.delay(Duration.ZERO).deliverAt(Instant.EPOCH),
             builder -> builder.timestamp(Instant.MAX),
             builder -> builder.dedupId("é".repeat(101)));
-    mistakes.forEach(
-        mistake ->
-            assertThrows(
-                IllegalArgumentException.class, () -> mistake.accept(OutgoingRecord.builder())));
+    mistakes.forEach(mistake ->
+        assertThrows(
+            IllegalArgumentException.class, () -> mistake.accept(OutgoingRecord.builder())));
   }
 
   @Test
