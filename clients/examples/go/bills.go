@@ -11,7 +11,6 @@ import (
 	"time"
 
 	quorumq "example.com/orders/gen/quorumq/v1"
-	"google.golang.org/protobuf/proto"
 )
 
 const (
@@ -31,7 +30,7 @@ func payBills(
 		Name:  "payment",
 		Config: &quorumq.SubscriptionConfig{
 			Kind:            quorumq.SubscriptionKind_SUBSCRIPTION_KIND_QUEUE.Enum(),
-			DeadLetterTopic: proto.String(unpaid),
+			DeadLetterTopic: new(unpaid),
 		},
 		Start: &quorumq.StartPosition{At: &quorumq.StartPosition_Earliest{Earliest: &quorumq.Earliest{}}},
 	}))

@@ -114,7 +114,7 @@ func batches(
 			batch := all[first:min(first+batchRecords, len(all))]
 			requests = append(requests, &quorumq.ProduceRequest{
 				Topic:     topic.Name,
-				Partition: proto.Uint32(uint32(partition)),
+				Partition: new(uint32(partition)),
 				RequestId: uint64(len(requests)),
 				Batch: &quorumq.RecordBatch{
 					RecordCount: uint32(len(batch)),
