@@ -30,7 +30,7 @@ JAVA_OPTS='{_JAVA_OPTIONS}' sh "$0/keycloak-{VERSION}/bin/kc.sh" build --db=dev-
 
 
 def install():
-    """Returns the script that starts the server. It needs Java 17 and Maven."""
+    """Returns the script that starts the server. It needs Java 25 and Maven."""
     folder = CACHE / f"keycloak-{VERSION}"
     CACHE.mkdir(parents=True, exist_ok=True)
     with (CACHE / "keycloak.lock").open("w") as lock:
