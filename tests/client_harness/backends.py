@@ -253,7 +253,7 @@ class Harness:
 
     async def close(self) -> None:
         for client in self._clients:
-            await client.__aexit__(RuntimeError, None, None)
+            await client.__aexit__(KeyboardInterrupt, None, None)  # without flushing
         self.cluster.faults.hang.clear()
         self.cluster.changed()
         await self.backend.close()

@@ -101,7 +101,7 @@ class ClientCaller(Caller):
             if trouble is not None:
                 trouble.cancel()
                 await asyncio.wait([trouble])
-            await ends(client.__aexit__(RuntimeError, None, None), "the end of a client")
+            await ends(client.__aexit__(KeyboardInterrupt, None, None), "the end of a client")
         assert not len(client.connection.tasks), f"{self.name}: tasks of a closed client"
         left = [channel.endpoint for channel in wires.channels if channel.is_used]
         assert not left, f"{self.name}: channels to {left} are left"

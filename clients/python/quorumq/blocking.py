@@ -289,7 +289,7 @@ class BlockingProducer(Blocking[Producer]):
     ```
 
     The end of the block waits for all acknowledgements, and raises the first failure that the
-    program has not retrieved. If the block raises, buffered records are not flushed.
+    program has not retrieved. After any exception but Ctrl-C, it flushes for at most 10 s.
     """
 
     start = starting(Producer.start)
@@ -821,7 +821,7 @@ class BlockingClient(Blocking[Client]):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        """Closes the client. After an exception other than SystemExit, it does not flush."""
+        """Closes the client. After any exception but Ctrl-C, it flushes for at most 10 s."""
         try:
             self._exit(kind, error, traceback)
         finally:

@@ -30,7 +30,13 @@ from quorumq.mirrors import Mirrors
 from quorumq.mqtt import Mqtt
 from quorumq.offsets import Start
 from quorumq.policies import Policies
-from quorumq.producer import BATCH_BYTES_MAX, BUFFER_BYTES_MAX, EXIT_FLUSH_TIMEOUT_S, Producer
+from quorumq.producer import (
+    BATCH_BYTES_MAX,
+    BUFFER_BYTES_MAX,
+    EXIT_FLUSH_TIMEOUT_S,
+    FLUSHING_EXCEPTIONS,
+    Producer,
+)
 from quorumq.pulling import Outcome, PulledRecord, pull, settle
 from quorumq.reader import MAX_MESSAGE_BYTES, Reader
 from quorumq.records import Headers, Record, RecordMetadata, RecordOptions
@@ -524,7 +530,7 @@ class Client:
             await self.close()
             return
         try:
-            if issubclass(kind, SystemExit):
+            if issubclass(kind, FLUSHING_EXCEPTIONS):
                 await self._flush_for_exit()
         finally:
             await self._end(f"a `with` block raised {kind.__name__}")

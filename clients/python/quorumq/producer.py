@@ -54,6 +54,8 @@ BUFFER_BYTES_MAX = 32 * 1024 * 1024
 PUTS_BETWEEN_TURNS = 256
 UNREAD_MAX = 1000  # failed batches kept for flush to report
 EXIT_FLUSH_TIMEOUT_S = 10.0
+# A `with` block flushes after these. Ctrl-C and cancellation are requests to stop without waiting.
+FLUSHING_EXCEPTIONS = (Exception, SystemExit)
 
 _log = logging.getLogger("quorumq")
 
@@ -85,8 +87,9 @@ class Producer:
 
     A record is durable only once the broker has acknowledged it. Awaiting each future is optional:
     `flush`, `close` and the end of the block wait for all acknowledgements, and raise the first
-    failure that the program has not retrieved. If the block raises or is cancelled, the producer
-    does not flush, and logs a warning about the unacknowledged records.
+    failure that the program has not retrieved. If the block raises, the producer flushes for at
+    most 10 s. After Ctrl-C or cancellation it does not flush. In both cases it logs a warning about
+    any unacknowledged records.
 
     The producer retries through node failures. By default it is idempotent: it stores each record
     once, and the records of a partition in the order in which they were sent. If the program itself
@@ -258,13 +261,13 @@ class Producer:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        """Closes the producer. After `sys.exit()` it flushes for at most 10 s, and after any other
-        exception it aborts. In both cases it logs the number of unacknowledged records."""
+        """Closes the producer. If the block raised, it flushes for at most 10 s, or not at all
+        after Ctrl-C or cancellation. It then logs failures instead of raising them."""
         if kind is None:
             await self.close()
             return
         try:
-            if issubclass(kind, SystemExit):
+            if issubclass(kind, FLUSHING_EXCEPTIONS):
                 await self._flush_until(asyncio.get_running_loop().time() + EXIT_FLUSH_TIMEOUT_S)
         finally:
             self._warn_of_losses(f"a `with` block raised {kind.__name__}")

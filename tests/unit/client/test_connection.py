@@ -222,7 +222,7 @@ def test_closing_tells_the_first_failure_after_flushing_all() -> None:
     in_process(scenario)
 
 
-def test_a_block_that_raises_aborts_and_its_error_is_the_one_to_see() -> None:
+def test_a_block_that_raises_flushes_and_its_error_is_the_one_to_see() -> None:
     async def scenario(harness: Harness) -> None:
         topic = harness.cluster.create("t", 1)
         client = await harness.client()
@@ -230,8 +230,8 @@ def test_a_block_that_raises_aborts_and_its_error_is_the_one_to_see() -> None:
         future = producer.send(b"")
         with pytest.raises(KeyError):
             await _fail_inside(client)
-        assert isinstance(future.exception(), errors.NotSent)
-        assert topic.partitions[0].next_offset == 0
+        assert future.result().offset == 0
+        assert topic.partitions[0].next_offset == 1
 
     async def _fail_inside(client: quorumq.Client) -> None:
         async with client:

@@ -207,10 +207,10 @@ def test_abort_tells_what_was_never_sent_from_what_is_in_doubt() -> None:
     in_process(scenario)
 
 
-def test_a_block_that_raises_aborts() -> None:
+def test_a_block_that_is_interrupted_aborts() -> None:
     async def scenario(harness: Harness) -> None:
         topic, producer = await _started(harness)
-        with pytest.raises(KeyError):
+        with pytest.raises(KeyboardInterrupt):
             await _send_and_fail(producer, sent := [])
         assert isinstance(sent[0].exception(), errors.NotSent)
         await asyncio.sleep(1.0)
@@ -219,7 +219,7 @@ def test_a_block_that_raises_aborts() -> None:
     async def _send_and_fail(producer: quorumq.Producer, sent: list[quorumq.RecordFuture]) -> None:
         async with producer:
             sent.append(producer.send(b"never"))
-            raise KeyError("the program's own")
+            raise KeyboardInterrupt
 
     in_process(scenario)
 
