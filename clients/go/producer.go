@@ -29,6 +29,7 @@ const (
 // ProducerOptions configure a [Producer].
 type ProducerOptions struct {
 	// Name makes it a named producer, which continues the sequences of the previous one with this name and fences it.
+	// It stops when a record fails, so that the next one can resume at that record.
 	Name string
 	// Linger is how long a batch waits for more records. The default is 5 ms; see also [NoLinger].
 	Linger time.Duration
@@ -391,6 +392,14 @@ func (p *Producer) fail(err *Error) {
 		p.failure, p.refusal = err, refusal
 		p.stop(err)
 	}
+}
+
+// failAfterLoss stops a named producer. Its successor resumes by counting sequences, so a later record must not take the
+// sequence of the one that failed. Later records get an error of their own, because nothing is wrong with them.
+func (p *Producer) failAfterLoss(loss *Error) {
+	p.failure = loss
+	p.refusal = newError("NOT_SENT", "the named producer of %s has stopped after %s", p.name, loss.summary())
+	p.stop(loss)
 }
 
 func (p *Producer) stop(cause *Error) {

@@ -32,6 +32,10 @@ func (p *Producer) pump() {
 			return
 		}
 		q.expire(now.Add(-p.options.DeliveryTimeout), p.timeoutError)
+		if q.firstLoss != nil && q.identity != nil && p.options.Name != "" {
+			p.failAfterLoss(q.firstLoss)
+			return
+		}
 		if !p.supervise(q, now) {
 			room -= q.inFlight
 		}

@@ -1,6 +1,7 @@
 package quorumq
 
 import (
+	"cmp"
 	"slices"
 	"time"
 
@@ -78,6 +79,8 @@ type sendQueue struct {
 	batches  []*batch // In order. Only the last may be unsealed.
 	numbered int      // The number of leading batches that have been sent.
 	inFlight int
+
+	firstLoss *Error // Why the first batch was rejected for good or timed out.
 
 	failures     int // Counts consecutive failures.
 	cause        *Error
@@ -182,6 +185,7 @@ func (q *sendQueue) failed(b *batch, err *Error, now time.Time) {
 
 // finish resolves a batch that is not in flight, and removes it.
 func (q *sendQueue) finish(b *batch, reply *pb.ProduceResponse, err *Error) {
+	q.firstLoss = cmp.Or(q.firstLoss, err)
 	q.buffer.resolve(b, reply, err)
 	b.list, b.keyHashes = nil, nil // A Result may keep the batch alive.
 	i := slices.Index(q.batches, b)
@@ -287,6 +291,7 @@ func (q *sendQueue) expire(cutoff time.Time, timeout func(*sendQueue) *Error) {
 		}
 		if i++; !b.isResolved {
 			q.buffer.resolve(b, nil, timeout(q).inDoubt(true))
+			q.firstLoss = cmp.Or(q.firstLoss, b.err)
 		}
 	}
 }

@@ -8,8 +8,8 @@ import pytest
 
 from quorumq.v1.errors_pb2 import Error
 from quorumq.v1.messaging_pb2 import ProduceStreamRequest, ProduceStreamResponse
-from tests.languages.interceptor import Abort
-from tests.languages.steps import assert_error, fails, numbered, numbers, send, store
+from tests.languages.interceptor import Abort, Interceptor
+from tests.languages.steps import Library, assert_error, fails, numbered, numbers, send, store
 
 SMALL_BATCHES = {"batch_bytes_max": 100}
 THROTTLED = Error(reason="REASON_THROTTLED", retriable=True, outcome_known=True, retry_after_ms=5)
@@ -95,6 +95,34 @@ async def test_a_rejected_batch_fails_alone(intercepted, interceptor):
     assert len(acknowledged) > 250
     assert numbers(await intercepted.read_all()) == acknowledged
     assert [results[number]["offset"] for number in acknowledged] == list(range(len(acknowledged)))
+
+
+@pytest.mark.parametrize(
+    ("error", "reason"),
+    [(MALFORMED, "MALFORMED_BATCH"), (THROTTLED, "DELIVERY_TIMEOUT")],
+    ids=["rejected", "timed out"],
+)
+async def test_a_named_producer_resumes_at_the_record_that_failed(
+    intercepted: Library, interceptor: Interceptor, error: Error, reason: str
+) -> None:
+    await intercepted.create_topic()
+    options = {"name": intercepted.topic, **SMALL_BATCHES}
+    await intercepted.produce(numbered(100), **options)
+    reject(interceptor, error, lambda request: b"100" in request.batch.SerializeToString())
+    timeout_ms = 700 if error.retriable else 30_000
+    producer = await intercepted.open("producer", delivery_timeout_ms=timeout_ms, **options)
+    failed, *behind = await send(producer, numbered(100, first=100))
+    interceptor.reset()
+    (later,) = await send(producer, numbered(1, first=200))
+
+    resumed = await intercepted.open("producer", **options)
+    done = resumed.opened["last_sequences"][0] + 1
+    await store(resumed, numbered(300 - done, first=done))
+    assert numbers(await intercepted.read_all()) == list(range(300))
+    assert failed["error"]["reason"] == reason
+    assert all("error" in result for result in behind)
+    kind = "ProducerFailed" if intercepted.language == "python" else "Closed"
+    assert_error(later["error"], kind, retriable=False, outcome_known=True)
 
 
 @pytest.mark.parametrize("end", ["flush", "close"])

@@ -444,14 +444,14 @@ class PartitionQueue:
     def oldest_sent_at(self) -> float | None:
         return next((b.sent_at for b in self.outstanding if b.state is BatchState.SENT), None)
 
-    def expire(self, created_before: float, message: str) -> None:
+    def expire(self, created_before: float, message: str) -> bool:
         """Tell the records of batches that are too old. Those that may be stored stay to be sent,
-        for a later one must not be stored without them."""
+        for a later one must not be stored without them. Returns whether any batch was too old."""
         if self.outstanding and self.outstanding[0].created_at < created_before:
             self.take_back()
-        for batch in self.outstanding:
-            if batch.created_at < created_before and not batch.gave_up:
-                batch.give_up(DeliveryTimeout(message))
+        overdue = [b for b in self.outstanding if b.created_at < created_before and not b.gave_up]
+        for batch in overdue:
+            batch.give_up(DeliveryTimeout(message))
         done: list[Batch] = []
         while self.sealed and self.sealed[0].created_at < created_before:
             done.append(self.sealed.popleft())
@@ -461,6 +461,7 @@ class PartitionQueue:
             self.due = False
         for batch in done:
             batch.failed(DeliveryTimeout(message, outcome_known=not batch.in_doubt))
+        return bool(overdue or done)
 
     def abandon_record(self, batch: Batch, message: str) -> None:
         """Notes that a sender has timed out. With its last sender, the batch expires early."""

@@ -133,6 +133,7 @@ class Client:
         Args:
             name: An identity that outlives this process. Starting a producer with the same name
                 fences the previous one, and `opened` then reports how many records it stored.
+                A named producer stops when a record fails, so that its successor can resume there.
             idempotent: Whether the broker deduplicates retries. If False, a record whose connection
                 breaks fails with OutcomeUnknown, and other retries can reorder records.
             linger_ms: How long to wait for more records before sending a batch.

@@ -12,6 +12,8 @@ linger is over, when an answer came or a link broke, and by timers. Rules:
 - A batch that no node will ever take, and that is certainly not stored, fails alone, or is cut if
   it is too large. Those behind it are numbered anew once all of them were answered, and those
   before it that may be stored have been sent again.
+- A named producer stops when a record with a sequence fails. Its successor resumes by counting
+  sequences, so a later record must not take the sequence of the failed one.
 - All batches are routed by one slot map and carry its epoch. When the topic has a newer one, only
   queues with batches in doubt go on sending. Once nothing is in flight or in doubt, all batches are
   routed anew, so a key's records in its new partition follow all those in its old one.
@@ -33,6 +35,7 @@ from quorumq.batching import Batch, BatchState, PartitionQueue
 from quorumq.connection import Connection, Link, NodeConnection, TopicRoute, backoff_s, is_throttled
 from quorumq.errors import (
     ACCESS_ERRORS,
+    DeliveryTimeout,
     NotFound,
     OutcomeUnknown,
     PermissionDenied,
@@ -321,8 +324,7 @@ class Delivery:
 
         async def check() -> None:
             if not await self._connection.others_accept(node, rejection) and not self._closed:
-                self._on_fatal(rejection)
-                self.abort(rejection)
+                self._stop(rejection)
             self._is_checking_credentials = False
             self._relist()
 
@@ -363,6 +365,7 @@ class Delivery:
             return False
         queue.has_refused = False
         sealed = [queue.sealed.popleft() for _ in range(len(queue.sealed))]
+        failure: QuorumqError | None = None
         for batch in sealed:
             if isinstance(batch.refusal, ProducerExpired):
                 batch.refusal = None
@@ -373,6 +376,10 @@ class Delivery:
                 batch.failed(batch.refusal)
             else:
                 queue.sealed.extend(self._cut(batch, batch.refusal))
+            failure = failure or batch.first_error()
+        if failure is not None and self._stops_at_failure(queue):
+            self._stop(failure)
+            return False
         if queue.retry_at == inf:
             assert self._renewal is not None
             self._renewal.renew(queue, partial(self._resume, queue, inf))
@@ -428,6 +435,13 @@ class Delivery:
     def _fatal(self, batch: Batch, error: QuorumqError) -> None:
         """Without this batch the ones behind it can never be stored, or the identity is gone."""
         self._fail(batch, error)
+        self._stop(error)
+
+    def _stops_at_failure(self, queue: PartitionQueue) -> bool:
+        """Records with dedup ids have no sequences, so their failures do not affect a successor."""
+        return self._is_named and queue.identity is not None
+
+    def _stop(self, error: QuorumqError) -> None:
         self._on_fatal(error)
         self.abort(error)
 
@@ -460,7 +474,10 @@ class Delivery:
             why = (
                 f"{message}; the last attempt failed: {queue.trouble}" if queue.trouble else message
             )
-            queue.expire(now - self._delivery_timeout_s, why)
+            has_expired = queue.expire(now - self._delivery_timeout_s, why)
+            if has_expired and self._stops_at_failure(queue):
+                self._stop(DeliveryTimeout(why))
+                return
             if queue.due and queue.open and now - queue.open.created_at > OPEN_S_MAX:
                 queue.seal_open(compress=self._compress)
             self._look_after(queue, now)

@@ -29,6 +29,50 @@ def test_a_named_producer_goes_on_where_it_left_off(run: Run) -> None:
     run(scenario)
 
 
+@pytest.mark.parametrize("failure", ["rejected", "timed out", "too large"])
+def test_a_named_producer_stores_nothing_after_a_record_that_failed(failure: str) -> None:
+    async def scenario(harness: Harness) -> None:
+        topic = harness.cluster.create("t", 1)
+        client = await harness.client()
+        producer = await client.producer("t", name="n", delivery_timeout_ms=1000).start()
+        await producer.send_and_wait(b"before")
+        if failure == "rejected":
+            harness.cluster.faults.refuse.append(Refused("MALFORMED_BATCH"))
+        elif failure == "timed out":
+            harness.cluster.faults.refuse += [Refused("THROTTLED", retriable=True)] * 1000
+        else:
+            topic.record_bytes_max = 50
+        failed, behind = producer.send(bytes(100)), producer.send(b"behind")
+        with pytest.raises(errors.QuorumqError):
+            await failed
+        harness.cluster.faults.refuse.clear()
+        with pytest.raises(errors.ProducerFailed) as caught:
+            await producer.send_and_wait(b"later")
+        assert caught.value.outcome_known
+        assert behind.exception() is not None
+        assert topic.partitions[0].values() == [b"before"]
+        async with client.producer("t", name="n") as resumed:
+            assert resumed.opened[0].last_sequence == 0
+
+    in_process(scenario)
+
+
+def test_a_named_producer_continues_after_failures_that_take_no_sequence() -> None:
+    async def scenario(harness: Harness) -> None:
+        topic = harness.cluster.create("t", 1)
+        client = await harness.client()
+        async with client.producer("t", name="n") as producer:
+            harness.cluster.faults.refuse.append(Refused("MALFORMED_BATCH"))
+            with pytest.raises(errors.InvalidRequest):
+                await producer.send_and_wait(b"with an id", dedup_id="id")
+            topic.batch_bytes_max = 150  # The batch is split, and no record fails.
+            for _ in range(3):
+                producer.send(bytes(100))
+        assert topic.partitions[0].values() == [bytes(100)] * 3
+
+    in_process(scenario)
+
+
 def test_producers_without_name_have_nothing_to_do_with_each_other() -> None:
     async def scenario(harness: Harness) -> None:
         topic = harness.cluster.create("t", 1)

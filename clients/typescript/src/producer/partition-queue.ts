@@ -1,4 +1,4 @@
-import { NotFoundError, ProducerFailedError, type QuorumqError } from "../errors.js";
+import { ClosedError, NotFoundError, ProducerFailedError, type QuorumqError } from "../errors.js";
 import { amend, failure, fromMessage, isTransient } from "../failures.js";
 import { type Error as ErrorMessage, Reason } from "../gen/quorumq/v1/errors_pb.js";
 import type { ProduceResponse } from "../gen/quorumq/v1/messaging_pb.js";
@@ -39,6 +39,8 @@ export class PartitionQueue {
   inFlight = 0;
   /** Why the latest attempt failed. */
   lastError: QuorumqError | undefined;
+  /** Why the first batch was rejected for good or timed out. */
+  firstLoss: QuorumqError | undefined;
   #state: "sending" | "rewinding" | "renewing" = "sending";
   #nextOrdinal = 0;
 
@@ -173,6 +175,7 @@ export class PartitionQueue {
     const mustStay = (batch: Batch) => batch.sequence !== undefined || batch.sentAt !== undefined;
     this.batches = this.batches.filter((batch) => batch.createdAt >= time || mustStay(batch));
     if (this.lastError) message += `; the last attempt failed with ${this.lastError.reason}: ${this.lastError.message}`;
+    this.firstLoss ??= failure("DELIVERY_TIMEOUT", message);
     for (const batch of expired) {
       if (!mustStay(batch)) batch.finish(failure("DELIVERY_TIMEOUT", message, { outcomeKnown: !batch.inDoubt }));
       else if (!batch.isSettled) batch.giveUp(failure("DELIVERY_TIMEOUT", message, { outcomeKnown: false }));
@@ -185,7 +188,7 @@ export class PartitionQueue {
     const message = `the producer stopped with ${cause.reason}: ${cause.message}`;
     for (const batch of this.batches.splice(0)) {
       const outcomeKnown = !batch.inDoubt && batch.sentAt === undefined;
-      if (cause.reason !== "CLOSED") batch.finish(amend(cause, { outcomeKnown }));
+      if (!(cause instanceof ClosedError)) batch.finish(amend(cause, { outcomeKnown }));
       else batch.finish(failure(outcomeKnown ? "NOT_SENT" : "OUTCOME_UNKNOWN", message, { outcomeKnown }));
     }
     this.inFlight = 0;
@@ -223,6 +226,7 @@ export class PartitionQueue {
   /** Fails a rejected batch, or returns its pieces if it is too large. */
   #replace(batch: Batch, error: QuorumqError, { batchBytesMax, recordBytesMax }: Limits): Batch[] {
     if (batch.count === 1 || !error.reason.endsWith("_TOO_LARGE")) {
+      this.firstLoss ??= error;
       batch.finish(amend(error, { outcomeKnown: !batch.inDoubt }));
       return [];
     }

@@ -1,5 +1,5 @@
 import type { QuorumqError } from "../errors.js";
-import { amend, expected, isTransient } from "../failures.js";
+import { amend, expected, failure, isTransient } from "../failures.js";
 import type { ProduceResponse } from "../gen/quorumq/v1/messaging_pb.js";
 import { nestedField, varintFields } from "../records/outgoing.js";
 import type { Cluster } from "../transport/cluster.js";
@@ -155,10 +155,21 @@ export class Sender {
   /** Deals with a rejected batch, and returns whether the queue can go on at once. */
   #recover(flow: Flow): boolean {
     const problem = flow.queue.recover(this.route.metadata);
-    if (!problem) return true;
+    if (!problem) return !this.#stopAfterLoss(flow.queue);
     if (problem.isRenewable && this.hooks.openIdentity) void this.#renew(flow, this.hooks.openIdentity);
     else this.hooks.onFatal(problem.error);
     return false;
+  }
+
+  /**
+   * Stops a named producer if a record with a sequence has failed, and returns whether it did. Its successor resumes by
+   * counting sequences, so a later record must not take the sequence of the failed one.
+   */
+  #stopAfterLoss({ firstLoss, identity }: PartitionQueue): boolean {
+    if (!firstLoss || !identity || this.hooks.openIdentity) return false;
+    const cause = `${firstLoss.reason}: ${firstLoss.message}`;
+    this.hooks.onFatal(failure("NOT_SENT", `the named producer for ${this.route.name} has stopped after ${cause}`));
+    return true;
   }
 
   /** Replaces an identity that a partition has forgotten. If that fails, the next rejection causes another try. */
@@ -276,6 +287,7 @@ export class Sender {
     for (const flow of this.#flows.values()) {
       const { queue } = flow;
       queue.expire(now() - deliveryTimeoutMs, message);
+      if (this.#stopAfterLoss(queue)) return;
       if (queue.isDue && queue.open && now() - queue.open.createdAt > OPEN_MS_MAX) queue.seal();
       if (flow.link && isStalled(queue)) this.#investigate(flow, flow.link);
     }

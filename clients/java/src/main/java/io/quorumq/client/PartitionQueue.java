@@ -31,6 +31,7 @@ final class PartitionQueue {
   private long openDueAt;
   private int inFlight;
   private boolean draining;
+  private QuorumqException firstLoss;
 
   PartitionQueue(int partition, ProducerIdentity identity, SendBuffer buffer) {
     this.partition = partition;
@@ -186,6 +187,11 @@ final class PartitionQueue {
     return Stream.concat(sent.stream(), sealed.stream()).anyMatch(one -> one.inDoubt && !one.stale);
   }
 
+  /** Returns the first error with which records of this queue have failed, or null. */
+  QuorumqException firstLoss() {
+    return firstLoss;
+  }
+
   boolean hasIdentity() {
     return identity != null;
   }
@@ -286,7 +292,7 @@ final class PartitionQueue {
     }
     for (Batch batch : sent) {
       if (batch.createdAt < createdBefore && !batch.isResolved()) {
-        buffer.failed(batch, timeout.get().withOutcomeKnown(false));
+        report(batch, timeout.get().withOutcomeKnown(false));
       }
     }
     while (!sealed.isEmpty() && sealed.getFirst().createdAt < createdBefore) {
@@ -320,6 +326,13 @@ final class PartitionQueue {
   }
 
   private void fail(Batch batch, QuorumqException error) {
-    buffer.failed(batch, error.withOutcomeKnown(!batch.inDoubt));
+    report(batch, error.withOutcomeKnown(!batch.inDoubt));
+  }
+
+  private void report(Batch batch, QuorumqException error) {
+    if (firstLoss == null) {
+      firstLoss = error;
+    }
+    buffer.failed(batch, error);
   }
 }

@@ -194,8 +194,21 @@ final class Sender {
       return;
     }
     queue.removeRejected(topic.metadata().getBatchBytesMax(), topic.recordBytesMax());
+    stopAfterLoss(queue);
     if (renewable) {
       renewIdentity(route);
+    }
+  }
+
+  /**
+   * Stops a named producer if a record with a sequence has failed. Its successor resumes by
+   * counting sequences, so a later record must not take the sequence of the failed one.
+   */
+  private void stopAfterLoss(PartitionQueue queue) {
+    QuorumqException loss = queue.firstLoss();
+    if (loss != null && queue.hasIdentity() && settings.named()) {
+      String message = "the named producer of " + topic.name + " has stopped after ";
+      stop(Errors.rejected("NOT_SENT", message + loss.getMessage()));
     }
   }
 
@@ -284,6 +297,10 @@ final class Sender {
       PartitionQueue queue = route.queue;
       queue.sealIfOverdue(now - STALLED);
       queue.expire(now - settings.deliveryTimeout(), () -> timeout(route));
+      stopAfterLoss(queue);
+      if (stopCause != null) {
+        return;
+      }
       if (now - queue.waitingSince() > STALLED) {
         rescue(route, now);
       } else if (route.link != null && route.link.isCongested()) {
@@ -405,6 +422,7 @@ final class Sender {
     private void refused(Route route, QuorumqException error) {
       if (error instanceof PermissionDeniedException && route.queue.takeBack()) {
         route.queue.abort(error);
+        stopAfterLoss(route.queue);
       } else {
         stop(error);
       }
