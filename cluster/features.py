@@ -131,3 +131,4 @@ EXEMPT_GROUPS_TOPIC: Final = 30  # The partitions of Kafka groups may exceed the
 LONG_TIMES: Final = 30  # Leaders accept a TTL or a delay above a year from protocol adapters.
 LABELLED_LISTENERS: Final = 30  # The listeners of a node are stored with its `cluster_label`.
 REPLACED_PASSWORDS: Final = 30  # Replacing one SCRAM verifier of a user removes the other.
+KEPT_COPIES: Final = 30  # No limit deletes a copy that a mirror of another broker has set aside.

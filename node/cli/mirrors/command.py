@@ -143,7 +143,8 @@ def command() -> None:
     "--keep-deleted",
     "keep_deleted_ms",
     type=Milliseconds(0, (1 << 63) - 1),
-    help="How long to keep the copy of a topic that the source has deleted. Default: 1d.",
+    help="How long to keep the copy of a topic that the source has deleted. Default: 1d for a"
+    " quorumq source, and otherwise until you delete it.",
 )
 @pairs_option("--option", "pairs", help="A setting of this kind of source. Can be repeated.")
 @source_options

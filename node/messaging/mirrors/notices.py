@@ -17,7 +17,7 @@ from node.store.metadata.mirrors.model import (
     SET_ASIDE_NAMESPACE,
     StoredMirror,
 )
-from node.store.metadata.mirrors.selection import selection_of
+from node.store.metadata.mirrors.selection import keeps_deleted, selection_of
 from node.store.metadata.mirrors.tables import NOTE
 from node.store.metadata.topics.model import RETAINED_TOPIC, Topic
 from quorumq.v1 import mirrors_pb2 as pb
@@ -94,9 +94,10 @@ def retained_copies(catalog: TopicCatalog, row: StoredMirror) -> Iterator[pb.Mir
 
 def set_aside_topics(row: StoredMirror) -> Iterator[pb.MirrorNote]:
     if row.set_aside_topics:
+        how_long = "until you delete them" if keeps_deleted(row) else "for a while"
         yield pb.MirrorNote(
             message=f"{row.set_aside_topics} topics that the source has deleted or replaced, or"
-            " that --replace has displaced, are kept for a while in the namespace"
+            f" that --replace has displaced, are kept {how_long} in the namespace"
             f" {SET_ASIDE_NAMESPACE}"
         )
 

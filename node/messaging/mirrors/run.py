@@ -33,7 +33,7 @@ from node.store.metadata.drained_queues import drain_position, drained_subscript
 from node.store.metadata.mirrors import keys
 from node.store.metadata.mirrors.commands import CopyRows, MirroredRow
 from node.store.metadata.mirrors.model import COPYING_PHASES, MirrorPhase, StoredMirror
-from node.store.metadata.mirrors.selection import selection_of
+from node.store.metadata.mirrors.selection import keeps_deleted, selection_of
 from node.store.metadata.topics.model import PARTITIONS_PER_TOPIC_MAX, Topic
 from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica import codec
@@ -45,6 +45,7 @@ from quorumq.v1 import mirrors_pb2 as pb
 from quorumq.v1.policies_pb2 import PolicyImpact
 
 KEEP_DELETED_MS = 86_400_000
+_UNTIL_DELETED_MS = 1_000 * 365 * 86_400_000  # Every set-aside topic needs a time of expiry.
 DRAINED_QUEUES_MAX = 10_000  # over the life of a mirror
 NOTHING_MATCHES = "nothing at the source matches, so the mirror has no topic or queue to copy"
 _ROWS_PER_COMMAND = 64
@@ -202,6 +203,8 @@ class MirrorRun:
 
     @property
     def keep_deleted_ms(self) -> int:
+        if keeps_deleted(self.row):
+            return _UNTIL_DELETED_MS
         is_set = self.config.HasField("keep_deleted_ms")
         return self.config.keep_deleted_ms if is_set else KEEP_DELETED_MS
 

@@ -7,7 +7,7 @@ A *promotion* ends the copying and makes the copies writable. A planned one begi
 DRAINING, which copies the rest, and a forced one in HALTING. Despite the name, `config.drain` is
 another matter: such a mirror, a *drain*, removes the messages from the queues of its source.
 A *conflict* is a local row that is in the way of a copy. A replaced topic is *set aside*, which
-keeps it in SET_ASIDE_NAMESPACE until it expires.
+keeps it in SET_ASIDE_NAMESPACE until it expires or is deleted.
 """
 
 from __future__ import annotations
@@ -303,7 +303,7 @@ class MirrorService:
             if row.set_aside_topics and not request.delete_topics:
                 text = (
                     f"keeps {row.set_aside_topics} topics in the namespace {SET_ASIDE_NAMESPACE},"
-                    " which may be the only copies; wait until they expire, or delete them with it"
+                    " which may be the only copies; back up what you need, and delete them with it"
                     " (--delete-topics)"
                 )
                 raise _conflict(row, text)

@@ -8,6 +8,10 @@ from functools import partial
 
 import pytest
 
+from cluster import features
+from node.store.metadata.mirrors import apply as apply_mirrors
+from node.store.metadata.mirrors import topics
+from node.store.metadata.topics import apply as apply_topics
 from quorumq import methods
 from quorumq.v1 import mirrors_pb2 as pb
 from tests.redis.stream_states import assert_same_streams, stream_states
@@ -146,3 +150,63 @@ async def test_a_topic_of_the_same_name_stops_only_its_stream(send, source, stan
     await send("DEL other")
     await standby.promote()
     await assert_same(source, standby)
+
+
+async def lose_stream(send, standby, **config):
+    """Lets the source lose its only stream, as an empty restart does. Returns two days later."""
+    await send(adding("s", 1, 3))
+    await standby.mirror(source=SOURCE, **config)
+    await settled(standby)
+    await send("DEL s")
+    await standby.until(lambda one: one.set_aside_topics)
+    await standby.alter(paused=True)
+    standby.cluster.nodes[1].clock.wall_offset_ms += 2 * 86_400_000
+    await asyncio.sleep(900)  # The cluster accepts the new time after its grace period.
+
+
+@pytest.mark.longer
+@pytest.mark.parametrize(("config", "kept"), [({}, 1), ({"keep_deleted_ms": 86_400_000}, 0)])
+@mirroring
+async def test_the_copy_of_a_lost_stream_expires_only_on_request(
+    send, _source, standby, *, config, kept
+):
+    await lose_stream(send, standby, **config)
+    assert (await standby.status()).set_aside_topics == kept
+    for topic in await standby.client.admin.list_topics(namespace="set-aside"):
+        assert len(await standby.read(topic.name)) == 3
+
+
+@pytest.mark.longer
+@mirroring
+async def test_no_limit_deletes_the_copy_of_a_lost_stream(send, _source, standby):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(apply_mirrors, "SET_ASIDE_TOPICS_MAX", 1)
+        for module in apply_topics, topics:
+            patch.setattr(module, "TOPICS_MAX", 2)
+        await standby.mirror(source=SOURCE, replication_factor=1)
+        for key in "ab":
+            await send(adding(key, 1, 3))
+            await settled(standby)
+            await send(f"DEL {key}")
+            await standby.until(lambda one: not one.topics)
+        await send(adding("c", 1, 3))
+        await asyncio.sleep(10)
+        status = await standby.status()
+        assert status.set_aside_topics == 2
+        assert "the maximum" in status.problems[0].message
+        first, _ = await standby.client.admin.list_topics(namespace="set-aside")
+        await standby.client.admin.delete_topic(first.name)
+        assert (await settled(standby)).topics == 1
+
+
+@pytest.mark.longer
+@mirroring
+async def test_an_earlier_machine_version_still_deletes_copies_at_a_limit(send, _source, standby):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(features, "KEPT_COPIES", features.MACHINE_VERSION + 1)
+        patch.setattr(apply_mirrors, "SET_ASIDE_TOPICS_MAX", 1)
+        await send(f"{adding('a', 1, 3)}; {adding('b', 1, 3)}")
+        await standby.mirror(source=SOURCE)
+        await settled(standby)
+        await send("DEL a b")
+        await standby.until(lambda one: (one.topics, one.set_aside_topics) == (0, 1))

@@ -46,7 +46,13 @@ from node.store.metadata.mirrors.tables import (
     MirrorTables,
     RowProblem,
 )
-from node.store.metadata.mirrors.topics import delete_copy, expire, release, set_aside
+from node.store.metadata.mirrors.topics import (
+    delete_copy,
+    expire,
+    may_delete_early,
+    release,
+    set_aside,
+)
 from node.store.metadata.objects import commands as o
 from node.store.metadata.objects.model import SCHEDULE_KIND
 from node.store.metadata.refusals import over_limit, refusal, stale
@@ -224,6 +230,8 @@ def _unwanted_topics(tables: MirrorTables, mirror: StoredMirror, now_ms: int) ->
     )
     if mirror.phase is not MirrorPhase.DELETING:
         excess = mirror.set_aside_topics - SET_ASIDE_TOPICS_MAX
+        if excess > 0 and not may_delete_early(tables, mirror):
+            excess = 0
         return [
             number
             for position, (until_ms, number) in enumerate(expiries)

@@ -1,4 +1,4 @@
-"""Decides which names a mirror copies."""
+"""Decides which names a mirror copies, and whether it keeps the copies of deleted ones."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 
 from node.store.metadata.holding_queues import HOLDING_SUFFIX
-from node.store.metadata.mirrors.model import SET_ASIDE_NAMESPACE
+from node.store.metadata.mirrors.model import SET_ASIDE_NAMESPACE, StoredMirror
 from node.store.metadata.policies.patterns import NamePattern, compile_pattern
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.names import unescape
@@ -55,3 +55,13 @@ def selection_of(config: bytes) -> Selection:
     parsed = MirrorConfig.FromString(config)
     pattern = compile_pattern(parsed.pattern) if parsed.pattern else None
     return Selection(frozenset(parsed.namespaces), pattern, parsed.pattern, parsed.include_security)
+
+
+def keeps_deleted(mirror: StoredMirror) -> bool:
+    """Returns whether the topics that a mirror sets aside stay until an operator deletes them.
+
+    Other brokers do not tell a deletion from a loss, such as a restart without data, after which
+    the copy is the only one.
+    """
+    has_lifetime = MirrorConfig.FromString(mirror.config).HasField("keep_deleted_ms")
+    return not (mirror.peer_cluster_id or has_lifetime)

@@ -18,6 +18,7 @@ import struct
 from collections.abc import Callable
 from dataclasses import replace
 
+from cluster import features
 from cluster.controller.apply_groups import create_groups, refuse_groups
 from cluster.controller.apply_operations import finish_operation
 from cluster.controller.commands import CatalogReason, CatalogRefused, FinishOperation
@@ -27,7 +28,8 @@ from node.store.metadata.denied_sources import with_sources
 from node.store.metadata.events.names import stored_topic_event
 from node.store.metadata.mirrors import keys
 from node.store.metadata.mirrors.commands import CopyRows
-from node.store.metadata.mirrors.model import FOLLOWING_PHASES, SET_ASIDE_NAMESPACE
+from node.store.metadata.mirrors.model import FOLLOWING_PHASES, SET_ASIDE_NAMESPACE, StoredMirror
+from node.store.metadata.mirrors.selection import keeps_deleted
 from node.store.metadata.mirrors.tables import COPIED, SET_ASIDE, SLOT, MirrorTables, RowProblem
 from node.store.metadata.shared.apply import choose_slot
 from node.store.metadata.shared.commands import BeginMove
@@ -105,7 +107,8 @@ class TopicCopier:
 
     def make_room(self, is_full: Callable[[], object]) -> None:
         """Deletes the oldest dedicated copies that are set aside, for as long as `is_full()`."""
-        while is_full():
+        mirror = self._tables.mirrors[self._command.mirror]
+        while is_full() and may_delete_early(self._tables, mirror):
             if not self._expendable:
                 self._expendable = self._set_aside_copies()
             if not self._expendable:
@@ -242,6 +245,11 @@ def _check(source: Topic) -> None:
     slots, rest = divmod(len(source.slot_map), 2)  # Each slot is a partition number, as a u16.
     if rest or max(struct.unpack(f"<{slots}H", source.slot_map), default=0) >= source.partitions:
         raise NotCopied("its slot map does not match its partitions")
+
+
+def may_delete_early(tables: MirrorTables, mirror: StoredMirror) -> bool:
+    """Returns whether a limit may delete the mirror's set-aside topics before they expire."""
+    return tables.counters.machine_version < features.KEPT_COPIES or not keeps_deleted(mirror)
 
 
 def set_aside(tables: MirrorTables, topic: Topic, keep_ms: int) -> None:
