@@ -638,6 +638,7 @@ def _service_options(config: NodeConfig, connections_max: int) -> ServiceOptions
         ),
         queue_bytes_max=config.uncommitted_bytes_max,
         mirror_secrets_dir=config.mirror_secrets_dir,
+        redis_databases=config.redis_databases,
         read_streams_max=config.read_streams_max,
         read_inflight_bytes_max=config.read_inflight_bytes_max,
         read_ahead_bytes_max=config.read_ahead_bytes_max,

@@ -198,6 +198,7 @@ class ServiceOptions:
     sns_arn_prefix: str = arn_prefix(default_of("sqs_region"), default_of("sqs_account"))
     records_history: bool = True
     mirror_secrets_dir: Path | None = None
+    redis_databases: tuple[str, ...] = ()
     connect_source: Connect = connect_grpc  # of a mirror of another quorumq cluster
 
 
@@ -256,7 +257,7 @@ class Services:
         self.problems = ProblemCollector(self._cluster, self._admin, self.mirrors, self._tasks)
         self.api = self._new_api()
         self.mirrors.drivers |= {
-            scheme: partial(_new_driver, self.api, scheme) for scheme in _DRIVERS
+            scheme: partial(_new_driver, self.api, self._options, scheme) for scheme in _DRIVERS
         }
 
     def _build_mirrors(self) -> None:
@@ -874,7 +875,7 @@ class Services:
         await self._live.stop(within_s=grace_s / 2)
 
 
-def _new_driver(api: BrokerApi, scheme: str) -> SourceDriver:
+def _new_driver(api: BrokerApi, options: ServiceOptions, scheme: str) -> SourceDriver:
     """Imports the driver only now, so that an unused one costs nothing."""
     module, name = _DRIVERS[scheme]
     try:
@@ -889,4 +890,6 @@ def _new_driver(api: BrokerApi, scheme: str) -> SourceDriver:
         from node.definitions.callers.drains import import_topology
 
         return new_driver(api, partial(import_topology, api))
+    if scheme == "redis":
+        return new_driver(api, options.redis_databases)
     return new_driver(api)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import asynccontextmanager
+from urllib.parse import quote
 from uuid import uuid4
 
 import pika
@@ -11,6 +12,7 @@ import pytest
 import pytest_asyncio
 
 from node.local_cluster import LocalCluster
+from node.protocols.amqp.vhosts import namespace_of
 from quorumq import connect
 from quorumq.errors import InvalidRequest
 from quorumq.v1.mirrors_pb2 import MIRROR_STATE_DRAINING
@@ -415,3 +417,18 @@ async def test_the_runbook_for_sqs_survives_a_kill_on_each_side(new, name, tmp_p
         await promote()
         assert sorted(bodies(new, name)) == sent
         assert await drains.length(old.client, name) == 0
+
+
+@pytest.mark.parametrize("prefix", ["", "/"])
+async def test_a_virtual_host_is_drained_to_where_its_clients_look(old, new, name, prefix):
+    path = quote(prefix + name, safe="")
+    await old.client.routing.declare_queue(name, namespace=namespace_of(prefix + name))
+    with drains.amqp_channel(f"amqp://{old.node.amqp_endpoint}/{path}") as channel:
+        channel.basic_publish("", name, b"job")
+    source = f"amqp://{old.node.amqp_endpoint}/{path}"
+    options = {"management": old.node.http_url}
+    await new.client.mirrors.create_mirror(name, source, drain=True, options=options)
+    await drains.promote(new.client, name)
+    assert not await new.client.routing.list_queues(names=[name], namespace="default")
+    (message,) = drains.amqp_messages(f"amqp://{new.node.amqp_endpoint}/{path}", name)
+    assert message[3] == b"job"

@@ -118,6 +118,8 @@ class ProtocolCluster(SimCluster):
     def __init__(self, random, *, settings=None, **options):
         super().__init__(random, **options)
         self.settings = settings or {}
+        databases = self.settings.get("redis_databases", ())
+        self.service_options = replace(self.service_options, redis_databases=databases)
         self.extra_kafka_listeners = {}  # the value of `kafka_extra_listen`, by node id
         self._ports = itertools.count(1)
 

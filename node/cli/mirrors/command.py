@@ -131,7 +131,8 @@ def command() -> None:
     "target_namespace",
     metavar="NAMESPACE",
     callback=given_namespace,
-    help="The namespace for the data of another kind of broker. Default: default.",
+    help="The namespace for the data of another kind of broker. Default: that of the virtual host"
+    " or database in the address, or else default.",
 )
 @_rate_option
 @click.option(

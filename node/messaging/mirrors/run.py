@@ -125,6 +125,14 @@ class DrainingDriver(Protocol):
         """Returns what the limits here would remove of the source's backlog."""
 
 
+@runtime_checkable
+class NamespacedDriver(Protocol):
+    """Extends a SourceDriver whose address selects a virtual host or a database."""
+
+    def namespace_of(self, source: str) -> str:
+        """Returns the namespace that clients reach here if they select the same one."""
+
+
 @dataclass(eq=False)
 class MirrorTools:
     """The services that all mirrors of a node share."""

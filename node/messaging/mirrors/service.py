@@ -42,6 +42,7 @@ from node.messaging.mirrors.run import (
     DrainingDriver,
     MirrorRun,
     MirrorTools,
+    NamespacedDriver,
     RateLimits,
     SourceDriver,
     SourceError,
@@ -109,6 +110,9 @@ class MirrorService:
             request.config.allow_plaintext = False  # It is absent in the mirrors of older releases.
         _check_creation(request)
         await self._context.access.current(deadline)
+        if isinstance(driver, NamespacedDriver) and not request.config.target_namespace:
+            request.config.target_namespace = self._implied_namespace(request, driver)
+        _check_namespaces(request.config)
         if isinstance(driver, DrainingDriver) and not request.config.allow_data_loss:
             request.config.allow_data_loss = False  # It is absent in the drains of older releases.
         row = StoredMirror(
@@ -146,6 +150,15 @@ class MirrorService:
             await self._context.access.submit(make, Done, deadline)
         response.mirror.CopyFrom(await describe(self.tools, self._find(row.name)))
         return response
+
+    def _implied_namespace(self, request: pb.CreateMirrorRequest, driver: NamespacedDriver) -> str:
+        """Returns the `target_namespace` for a request without one. Empty means `default`."""
+        if (existing := self._catalog.mirror_by_name.get(request.name)) is not None:
+            config = pb.MirrorConfig.FromString(existing.config)
+            if config.source == request.config.source and not config.target_namespace:
+                return ""  # An earlier release may have created it, and a repeat must match.
+        namespace = driver.namespace_of(request.config.source)
+        return "" if namespace == "default" else namespace
 
     def _is_repeated_creation(self, row: StoredMirror) -> bool:
         """Returns whether the creation is a repeat. Raises RequestRefused if the name is taken."""
@@ -377,14 +390,17 @@ def _check_creation(request: pb.CreateMirrorRequest) -> None:
     if "@" in config.source or _SECRET_PARAMETER.search(query):
         raise bad_request("config.source", "must not contain a login; use `user` and `secrets`")
     tls_context(config, request.secrets)
-    for namespace in filter(None, (*config.namespaces, config.target_namespace)):
-        if not is_short_name(namespace) or namespace == SET_ASIDE_NAMESPACE:
-            raise bad_request("config.namespaces", f"{namespace[:200]!r} cannot be mirrored")
     if config.source.startswith(_DRAINING_SCHEMES) and not (config.drain or request.dry_run):
         text = "is required (--drain), because this mirror removes the messages from its source"
         raise bad_request("config.drain", text)
     if config.keep_deleted_ms < 0:
         raise bad_request("config.keep_deleted_ms", "is negative")
+
+
+def _check_namespaces(config: pb.MirrorConfig) -> None:
+    for namespace in filter(None, (*config.namespaces, config.target_namespace)):
+        if not is_short_name(namespace) or namespace == SET_ASIDE_NAMESPACE:
+            raise bad_request("config.namespaces", f"{namespace[:200]!r} cannot be mirrored")
 
 
 def _check_size(request: pb.CreateMirrorRequest | pb.AlterMirrorRequest) -> None:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections.abc import Sequence
 from contextlib import suppress
 
+from node.api.context import DEFAULT_NAMESPACE
 from node.api.names import NAME_BYTES_MAX, escape, unescape
 from node.protocols.redis.handlers import CommandError
 
@@ -13,6 +15,11 @@ KEY_BYTES_MAX = 1_024
 # Prefixes for the keys that `escape` would refuse.
 _BINARY = "\0b"  # followed by the key, decoded as Latin-1
 _LONG = "\0h"  # followed by the key's SHA-256
+
+
+def namespace_of_database(database: int, redis_databases: Sequence[str]) -> str:
+    named = redis_databases or (DEFAULT_NAMESPACE,)
+    return named[database] if database < len(named) else f"db{database}"
 
 
 def name_of(key: bytes) -> str:

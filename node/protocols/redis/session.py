@@ -16,7 +16,7 @@ from typing import Protocol
 
 from node.api.auth.credentials import Credentials
 from node.api.channels import ChannelRights
-from node.api.context import DEFAULT_NAMESPACE, RequestContext
+from node.api.context import RequestContext
 from node.api.redis_streams.entries import EntryWriter
 from node.base.rpc.errors import RequestRefused, ignoring, refused_of
 from node.base.work.steps import mapped
@@ -25,7 +25,7 @@ from node.protocols.connection.login import Login
 from node.protocols.connection.server import ProtocolServer
 from node.protocols.redis.command import Command
 from node.protocols.redis.handlers import CommandError, EncodedParts, Reply
-from node.protocols.redis.names import KEY_BYTES_MAX, name_of
+from node.protocols.redis.names import KEY_BYTES_MAX, name_of, namespace_of_database
 from node.protocols.redis.replies import CONTAINERS, encoding, quoted
 from node.protocols.redis.subscriber import Backlogs, ChannelSubscriber, SubscribedClient
 
@@ -129,8 +129,7 @@ class ClientSession:
         return context
 
     def namespace_of(self, database: int) -> str:
-        named = self.node.config.redis_databases or (DEFAULT_NAMESPACE,)
-        return named[database] if database < len(named) else f"db{database}"
+        return namespace_of_database(database, self.node.config.redis_databases)
 
     def select(self, database: int) -> None:
         self.database = database

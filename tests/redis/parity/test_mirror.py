@@ -204,7 +204,7 @@ async def test_streams_move_under_traffic_and_kills(cluster, addresses, tmp_path
             await traffic.step()
         stack.callback((writing := asyncio.create_task(traffic.run())).cancel)
         address = f"redis://127.0.0.1:{port}/3"
-        await client.mirrors.create_mirror("move", address, target_namespace="db3")
+        await client.mirrors.create_mirror("move", address)
         for node_id in cluster.nodes:  # One of them runs the driver.
             await traffic.continues()
             cluster.kill(node_id)

@@ -9,6 +9,7 @@ from functools import partial
 import pytest
 
 from cluster import features
+from node.protocols.sources.redis.driver import RedisSource
 from node.store.metadata.mirrors import apply as apply_mirrors
 from node.store.metadata.mirrors import topics
 from node.store.metadata.topics import apply as apply_topics
@@ -210,3 +211,30 @@ async def test_an_earlier_machine_version_still_deletes_copies_at_a_limit(send, 
         await settled(standby)
         await send("DEL a b")
         await standby.until(lambda one: (one.topics, one.set_aside_topics) == (0, 1))
+
+
+@pytest.mark.parametrize(
+    ("database", "into", "namespace"),
+    [(3, "", "db3"), (1, "", "shop"), (0, "", "default"), (3, "default", "default")],
+)
+@mirroring(settings={"redis_databases": ("default", "shop")})
+async def test_a_database_is_copied_to_where_its_clients_look(
+    send, _source, standby, *, database, into, namespace
+):
+    await send(f"SELECT {database}; XADD s 1 n 1")
+    for _ in range(2):  # The second creation is a repeat.
+        await standby.mirror(source=f"{SOURCE}/{database}", target_namespace=into)
+    await settled(standby)
+    assert standby.catalog.topic_by_name(f"{namespace}/s")
+    assert await send_to(standby, f"SELECT {database}; XLEN s") == (0 if into else 1)
+
+
+@mirroring
+async def test_a_mirror_of_an_earlier_release_keeps_its_namespace(send, _source, standby):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(RedisSource, "namespace_of", lambda *_: "default")
+        await standby.mirror(source=f"{SOURCE}/3")
+    assert not (await standby.mirror(source=f"{SOURCE}/3")).mirror.config.target_namespace
+    await send("SELECT 3; XADD s 1 n 1")
+    await settled(standby)
+    assert await send_to(standby, "XLEN s") == 1

@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import cast
+from urllib.parse import unquote, urlsplit
 
 from node.api.broker import BrokerApi
 from node.api.mirrors.queue_sink import own_context, refuse_own_cluster
@@ -19,6 +20,7 @@ from node.api.mirrors.sources import MirrorRun, SourceError
 from node.base.records.headers import exchange_field
 from node.base.rpc.errors import bad_request
 from node.protocols.amqp import methods as m
+from node.protocols.amqp import vhosts
 from node.protocols.amqp.content import PartialMessage
 from node.protocols.amqp.envelopes import open_envelope
 from node.protocols.amqp.errors import AmqpError
@@ -339,6 +341,9 @@ class AmqpSource(DrainDriver):
     def __init__(self, api: BrokerApi, import_topology: ImportTopology) -> None:
         super().__init__(api)
         self._import_topology = import_topology
+
+    def namespace_of(self, source: str) -> str:
+        return vhosts.namespace_of(unquote(urlsplit(source).path[1:]) or "/")
 
     def _new_broker(self, run: MirrorRun) -> SourceBroker:
         return _Rabbitmq(self._api, run, self._import_topology)

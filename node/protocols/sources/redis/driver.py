@@ -7,7 +7,7 @@ returns a plan with an item for each key and group, whose `obstacle` says why it
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
 
 from node.api.broker import BrokerApi
@@ -19,9 +19,9 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import bad_request
 from node.protocols.redis.entry_ids import format_id
 from node.protocols.redis.entry_options import stored_record
-from node.protocols.redis.names import name_of
+from node.protocols.redis.names import name_of, namespace_of_database
 from node.protocols.sources.redis import replies
-from node.protocols.sources.redis.link import Link
+from node.protocols.sources.redis.link import Link, address_of
 from node.protocols.sources.redis.replies import StaleView, StreamBlocked, StreamView
 from node.protocols.sources.redis.stream import (
     FIRST_PAGE_ENTRIES,
@@ -48,8 +48,13 @@ _NO_STREAM = "only streams can be copied"
 class RedisSource:
     """The SourceDriver for the streams in one database of a Redis server."""
 
-    def __init__(self, api: BrokerApi) -> None:
+    def __init__(self, api: BrokerApi, redis_databases: Sequence[str]) -> None:
         self._api = api
+        self._redis_databases = redis_databases
+
+    def namespace_of(self, source: str) -> str:
+        _, _, database = address_of(source)
+        return namespace_of_database(database, self._redis_databases)
 
     async def check(self, run: MirrorRun) -> str:
         run.refuse_settings("a Redis source", "drain")
