@@ -2,7 +2,8 @@
 
 A *series* is an occurrence with its periodic repeats. A schedule has one series, or one for each
 match of its cron expression, so several can overlap. An occurrence is *missed*, and is skipped, if
-it is older than the *horizon* that `catch_up_ms` sets and a later one is due too.
+it is older than the *horizon* that `catch_up_ms` sets and a later one is due too. Without that
+setting, none is missed.
 
 `progress.series` lists the series that have begun, oldest first. Each has the time of its next
 occurrence, and in `repeat` the number that follow it. `progress.next_series_at_ms` is the start of
@@ -24,8 +25,9 @@ REPEAT_MAX = (1 << 53) - 1
 # A shorter period than this allows only a limited number of repeats.
 PERIOD_MS_MIN = 100
 RAPID_REPEAT_MAX = 1_000
-CATCH_UP_MS = 86_400_000
-SERIES_MAX = 100  # If more overlap, the oldest one ends early.
+# If more would overlap, the next one begins late, when the oldest has ended. Endless series would
+# wait for ever, so there the oldest is dropped.
+SERIES_MAX = 100
 # As in cron, a clock that is set back further than this is being corrected. Schedules then follow
 # the new time, instead of waiting for the old one.
 CORRECTION_MS = 3 * 3_600_000
@@ -62,7 +64,9 @@ def first_progress(timing: ScheduleTiming, now_ms: int) -> ScheduleProgress:
 
 def next_at_ms(progress: ScheduleProgress) -> int:
     """Returns when the next occurrence is due, or 0 if the schedule has finished."""
-    times_ms = (progress.next_series_at_ms, *(series.next_at_ms for series in progress.series))
+    times_ms = [series.next_at_ms for series in progress.series]
+    if len(progress.series) < SERIES_MAX or progress.series[0].repeat == ENDLESS:
+        times_ms.append(progress.next_series_at_ms)
     return min(filter(None, times_ms), default=0)
 
 
@@ -137,8 +141,7 @@ class Timeline:
                 self._skip_to_horizon(series, self._horizon_ms(now_ms))
 
     def _horizon_ms(self, now_ms: int) -> int:
-        timing = self._timing
-        return now_ms - (timing.catch_up_ms if timing.HasField("catch_up_ms") else CATCH_UP_MS)
+        return now_ms - self._timing.catch_up_ms if self._timing.HasField("catch_up_ms") else 0
 
     def _skip_to_horizon(self, series: ScheduleSeries, horizon_ms: int) -> None:
         """Skips to the last occurrence of the series before the horizon."""

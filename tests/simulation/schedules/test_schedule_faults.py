@@ -132,6 +132,21 @@ async def test_an_outage_delays_or_skips_occurrences(cluster, client):
 
 @pytest.mark.longer
 @with_schedules
+async def test_a_schedule_that_is_blocked_for_days_publishes_every_occurrence(cluster, client):
+    await client.routing.declare_queue("q", length_max=1, overflow="reject-publish")
+    await client.schedules.create_schedule(b"", queue="q", period_ms=1_000, repeat=5)
+    await listed(client, lambda found: found[0].blocked.reason)
+    cluster.nodes[1].clock.wall_offset_ms += 2 * DAY
+    await asyncio.sleep(90)
+    received = []
+    while pulled := await client.pull("q", "queue", 10, wait_ms=30_000):
+        received += [one.record.header_map["schedule-occurrence"] for one in pulled]
+        await client.settle([one.receipt for one in pulled], "ack")
+    assert received == [1, 2, 3, 4, 5, 6]
+
+
+@pytest.mark.longer
+@with_schedules
 async def test_a_schedule_goes_on_when_wrong_clocks_are_corrected(cluster, client):
     await client.admin.create_topic("t")
     await client.schedules.create_schedule(

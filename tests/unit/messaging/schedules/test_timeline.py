@@ -160,12 +160,31 @@ def test_skipping_agrees_with_a_list_of_all_occurrences():
 
 
 def test_years_of_a_short_period_are_skipped_in_one_step():
-    line = timeline(period_ms=100, endless=True)
+    line = timeline(period_ms=100, endless=True, catch_up_ms=DAY)
     line.plan(START + 1_000 * DAY)
     assert line.take() == (999 * DAY // 100 + 1, START + 999 * DAY)
 
 
-def test_the_oldest_of_too_many_series_ends():
+@pytest.mark.parametrize(
+    "fields",
+    [{"period_ms": HOUR, "repeat": 5}, {"period_ms": HOUR, "endless": True}, {"cron": "0 * * * *"}],
+)
+def test_nothing_is_skipped_by_default(fields):
+    line = caught_up(timeline(**fields), START + 30 * DAY)
+    assert offsets(line, 6) == offsets(timeline(**fields), 6)
+
+
+def test_a_finite_series_waits_for_room_and_none_is_cut_short():
+    period_ms = 150 * MINUTE + 1
+    line = timeline(cron="* * * * *", period_ms=period_ms, repeat=1)
+    taken = offsets(line, 1_000)
+    starts = [30_000 + n * MINUTE for n in range(300)]
+    assert len(set(taken)) == len(taken)
+    assert {*starts, *(at + period_ms for at in starts)} <= set(taken)
+    assert len(line.progress.series) <= SERIES_MAX
+
+
+def test_the_oldest_of_too_many_endless_series_ends():
     line = timeline(cron="* * * * *", period_ms=DAY, endless=True)
     offsets(line, SERIES_MAX + 1)
     assert len(line.progress.series) == SERIES_MAX
