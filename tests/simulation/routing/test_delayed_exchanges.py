@@ -157,3 +157,18 @@ async def test_a_backup_keeps_the_settings_and_the_waiting_messages(scene):
         assert await drain(restored, "q") == []
         await asyncio.sleep(120)
         assert await drain(restored, "q") == [b"1"]
+
+
+@pytest.mark.parametrize(("flags", "left"), [({"durable": True}, 0), ({"exclusive": True}, 1)])
+@with_amqp(nodes=1)
+async def test_a_purge_discards_delayed_messages_except_in_an_exclusive_queue(
+    cluster, *, flags, left
+):
+    channel = await cluster.channel()
+    await channel.call(m.QueueDeclare(queue="q", **flags))
+    await declare_later(channel, "q")
+    channel.publish("", b"job", **after(5_000))
+    await asyncio.sleep(1)
+    await channel.call(m.QueuePurge(queue="q"))
+    await asyncio.sleep(10)
+    assert len(await fetched(channel, "q")) == left
