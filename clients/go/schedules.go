@@ -40,7 +40,8 @@ type Schedule struct {
 	Cron string
 	// TimeZone is the IANA time zone of Cron. The default is UTC.
 	TimeZone string
-	// CatchUp is how overdue an occurrence may be before it is skipped in favour of a later one. Nil means one day.
+	// CatchUp is how overdue an occurrence may be before it is skipped in favour of a later one.
+	// Nil means one day, but a schedule that ends skips none.
 	CatchUp *time.Duration
 }
 

@@ -26,7 +26,10 @@ export interface ScheduleInit {
   cron?: string;
   /** The IANA time zone of `cron`. The default is UTC. */
   timeZone?: string;
-  /** Occurrences that are more overdue than this are skipped, except the latest. The default is one day. */
+  /**
+   * Occurrences that are more overdue than this are skipped, except the latest. The default is one day, but a
+   * schedule that ends skips none.
+   */
   catchUpMs?: number;
 }
 

@@ -61,7 +61,8 @@ _timing = options(
         "--catch-up",
         "catch_up_ms",
         type=Milliseconds(0, _NUMBER_MAX),
-        help="Skip occurrences that are later than this, except the latest. Default: skip none.",
+        help="Skip occurrences that are later than this, except the latest."
+        " Default: 1d, but a schedule that ends skips none.",
     ),
 )
 _record = options(

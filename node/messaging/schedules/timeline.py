@@ -3,7 +3,7 @@
 A *series* is an occurrence with its periodic repeats. A schedule has one series, or one for each
 match of its cron expression, so several can overlap. An occurrence is *missed*, and is skipped, if
 it is older than the *horizon* that `catch_up_ms` sets and a later one is due too. Without that
-setting, none is missed.
+setting, a schedule that ends misses none.
 
 `progress.series` lists the series that have begun, oldest first. Each has the time of its next
 occurrence, and in `repeat` the number that follow it. `progress.next_series_at_ms` is the start of
@@ -25,6 +25,8 @@ REPEAT_MAX = (1 << 53) - 1
 # A shorter period than this allows only a limited number of repeats.
 PERIOD_MS_MIN = 100
 RAPID_REPEAT_MAX = 1_000
+# For a schedule without an end, which a wrong clock or an old backup would turn into a flood.
+CATCH_UP_MS = 86_400_000
 # If more would overlap, the next one begins late, when the oldest has ended. Endless series would
 # wait for ever, so there the oldest is dropped.
 SERIES_MAX = 100
@@ -141,7 +143,10 @@ class Timeline:
                 self._skip_to_horizon(series, self._horizon_ms(now_ms))
 
     def _horizon_ms(self, now_ms: int) -> int:
-        return now_ms - self._timing.catch_up_ms if self._timing.HasField("catch_up_ms") else 0
+        timing = self._timing
+        if timing.HasField("catch_up_ms"):
+            return now_ms - timing.catch_up_ms
+        return now_ms - CATCH_UP_MS if timing.endless or timing.cron else 0
 
     def _skip_to_horizon(self, series: ScheduleSeries, horizon_ms: int) -> None:
         """Skips to the last occurrence of the series before the horizon."""

@@ -160,18 +160,14 @@ def test_skipping_agrees_with_a_list_of_all_occurrences():
 
 
 def test_years_of_a_short_period_are_skipped_in_one_step():
-    line = timeline(period_ms=100, endless=True, catch_up_ms=DAY)
+    line = timeline(period_ms=100, endless=True)
     line.plan(START + 1_000 * DAY)
     assert line.take() == (999 * DAY // 100 + 1, START + 999 * DAY)
 
 
-@pytest.mark.parametrize(
-    "fields",
-    [{"period_ms": HOUR, "repeat": 5}, {"period_ms": HOUR, "endless": True}, {"cron": "0 * * * *"}],
-)
-def test_nothing_is_skipped_by_default(fields):
-    line = caught_up(timeline(**fields), START + 30 * DAY)
-    assert offsets(line, 6) == offsets(timeline(**fields), 6)
+def test_a_schedule_that_ends_skips_nothing_by_default():
+    line = caught_up(timeline(period_ms=HOUR, repeat=5), START + 30 * DAY)
+    assert offsets(line, 6) == offsets(timeline(period_ms=HOUR, repeat=5), 6)
 
 
 def test_a_finite_series_waits_for_room_and_none_is_cut_short():

@@ -149,7 +149,8 @@ public final class ScheduleClient {
     }
 
     /**
-     * Skips occurrences that are more overdue than this, except the latest. The default is 1 day.
+     * Skips occurrences that are more overdue than this, except the latest. The default is 1 day,
+     * but a schedule that ends skips none.
      */
     public Builder catchUp(Duration limit) {
       timing.setCatchUpMs(Arguments.ceilMillis("catchUp", limit));
