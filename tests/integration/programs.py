@@ -13,10 +13,12 @@ from textwrap import dedent
 from quorumq import Client
 
 PRELUDE = """
-import asyncio, gc, multiprocessing, os, sys, time
+import asyncio, gc, multiprocessing, os, sys, time, warnings
 import quorumq
 from quorumq import blocking
 fork = multiprocessing.get_context("fork")
+# Python warns of every fork of a process that has threads.
+warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)
 """
 
 
