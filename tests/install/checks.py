@@ -24,6 +24,7 @@ EXTRAS = {
     "node.api.auth.providers.ldap_account": "sansldap",
     "node.api.auth.providers.ldap_binds": "sansldap",
     "node.api.auth.providers.ldap_connection": "sansldap",
+    "node.api.auth.providers.ldap_memberships": "sansldap",
     "node.protocols.sources.drains.sqs": "botocore",
     **{
         f"node.protocols.sources.redis.{name}": "redis"
