@@ -142,6 +142,25 @@ async def test_a_child_survives_a_killed_leader(
     assert [value[0] for value in await stored_values(client, topic)] == list(range(20))
 
 
+async def test_the_first_send_of_a_child_keeps_its_timeout_during_an_outage(topic: str) -> None:
+    async with LocalCluster(1) as cluster:
+        source = f"""
+            client = blocking.connect()
+            client.admin.create_topic(topic)
+            os.kill({cluster.nodes[1].pid}, signal.SIGSTOP)
+            if not os.fork():
+                try:
+                    client.send(topic, b"late", timeout_ms=500)
+                except quorumq.errors.DeliveryTimeout:
+                    sys.exit(0)
+                sys.exit("a stopped node has confirmed a record")
+            status = os.wait()[1]
+            os.kill({cluster.nodes[1].pid}, signal.SIGCONT)
+            assert status == 0
+        """
+        assert await run_program(cluster.servers, topic, source, first="import signal") == ""
+
+
 async def test_gunicorn_with_preload(cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
     (tmp_path / "web.py").write_text(WEB_APP)
     with socket.create_server(("127.0.0.1", 0)) as listener:

@@ -873,7 +873,7 @@ def connect(
 def _open(
     endpoints: Sequence[str],
     security: ChannelSecurity,
-    timeout_s: float,
+    timeout_s: float | None,
     spans: MessagingSpans | None,
 ) -> BlockingClient:
     thread = LoopThread()
@@ -883,14 +883,15 @@ def _open(
         thread.close()
         raise
     blocking = BlockingClient(client, thread)
-    blocking._reopen = lambda: _open(endpoints, security, timeout_s, spans)
+    # A child waits for no node here, so that its first call keeps its own timeout and errors.
+    blocking._reopen = lambda: _open(endpoints, security, None, spans)
     return blocking
 
 
 async def _connected(
     endpoints: Sequence[str],
     security: ChannelSecurity,
-    timeout_s: float,
+    timeout_s: float | None,
     spans: MessagingSpans | None,
 ) -> Client:
     return await connect_with(endpoints, security, timeout_s=timeout_s, spans=spans)

@@ -684,18 +684,21 @@ def connect_with(
     endpoints: Sequence[str],
     security: ChannelSecurity,
     *,
-    timeout_s: float,
+    timeout_s: float | None,
     rng: Random | None = None,
     spans: MessagingSpans | None = None,
 ) -> Connecting:
-    """Connects with settings that are already resolved, without consulting the environment."""
+    """Connects with settings that are already resolved, without consulting the environment.
+
+    If `timeout_s` is None, the client contacts no node until its first call.
+    """
     channels = partial(open_channel, security=security)
     return Connecting(_connected(endpoints, timeout_s, channels, rng, spans, guard=True))
 
 
 async def _connected(
     endpoints: Sequence[str],
-    timeout_s: float,
+    timeout_s: float | None,
     channels: ChannelFactory,
     rng: Random | None,
     spans: MessagingSpans | None,
@@ -703,6 +706,16 @@ async def _connected(
     guard: bool,
 ) -> Client:
     connection = Connection(endpoints, channels=channels, rng=rng or Random())
+    if timeout_s is not None:
+        await _reach_a_node(connection, endpoints, timeout_s)
+    client = Client(connection, spans)
+    if guard:
+        await ClientGuard(client).start()
+    return client
+
+
+async def _reach_a_node(connection: Connection, endpoints: Sequence[str], timeout_s: float) -> None:
+    """Closes the connection if that fails."""
     try:
         await connection.metadata([], timeout_s=timeout_s)
     except BaseException as error:
@@ -716,7 +729,3 @@ async def _connected(
             f"none of {asked} answered within {timeout_s * 1000:.0f} ms: {error}"
             f"{unreachable_hint(endpoints)}"
         ) from None
-    client = Client(connection, spans)
-    if guard:
-        await ClientGuard(client).start()
-    return client
