@@ -137,16 +137,12 @@ def memory_file(name: str) -> int:
 def private_file() -> Iterator[tuple[IO[bytes], str]]:
     """Yields an unbuffered file and its path. It is on no disk if the system allows that, and
     otherwise only its owner can read it."""
-    descriptor = None
     if sys.platform == "linux" and os.path.isdir("/proc/self/fd"):
-        with suppress(*_MISSING):
-            descriptor = os.memfd_create("private")
-    if descriptor is None:
+        with open(memory_file("private"), "w+b", buffering=0) as file:
+            yield file, f"/proc/self/fd/{file.fileno()}"
+    else:
         with tempfile.NamedTemporaryFile(buffering=0) as named:
             yield named, named.name
-    else:
-        with open(descriptor, "w+b", buffering=0) as file:
-            yield file, f"/proc/self/fd/{descriptor}"
 
 
 def allocate(file: int, size: int) -> None:

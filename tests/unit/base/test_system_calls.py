@@ -3,6 +3,7 @@
 import errno
 import os
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -35,6 +36,8 @@ def test_a_private_file_can_be_read_by_its_path():
     with system_calls.private_file() as (file, path):
         file.write(b"key")
         assert Path(path).read_bytes() == b"key"
+        if sys.platform == "linux":  # A crash must not leave a key in a directory.
+            assert os.fstat(file.fileno()).st_nlink == 0
     assert not Path(path).exists()
 
 
