@@ -26,7 +26,7 @@ RECOVERY_SHARE = 0.7
 BLOCKING_SHARE = 0.95
 UNBLOCKING_SHARE = 0.9
 # Even a worker without a backlog can reach a smaller limit, so its publishers would wait for good.
-BLOCKING_LIMIT_BYTES_MIN = 192 << 20
+BLOCKING_LIMIT_BYTES_MIN = 224 << 20
 _COPIES = 6  # of a message, between its socket and the disk
 _INTERVAL_S = 1.0
 _GROWING_INTERVAL_S = 0.1

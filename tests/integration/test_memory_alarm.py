@@ -28,7 +28,7 @@ async def test_a_node_reports_its_alarm_and_keeps_serving():
 
 @pytest.mark.longer
 async def test_a_small_node_stores_a_burst_of_large_messages():
-    cluster = LocalCluster(1, amqp=True, http=True, settings={"memory_limit": "220MiB"})
+    cluster = LocalCluster(1, amqp=True, http=True, settings={"memory_limit": "240MiB"})
 
     async def publish(node):
         async with await aio_pika.connect(node.amqp_url) as connection:
@@ -47,4 +47,4 @@ async def test_a_small_node_stores_a_burst_of_large_messages():
         node = cluster.nodes[1]
         await asyncio.gather(*(send(node) for send in [publish, post] * 5))
         # A busy machine can take longer to store a message than the others wait for it.
-        assert peak_rss_mb(node.pid) < 220 * 1.1
+        assert peak_rss_mb(node.pid) < 240 * 1.1
