@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-import select
 import shlex
 import signal
 import socket
@@ -29,10 +28,11 @@ from node.cli.nodes.dev_directory import (
     resolve_layout,
     save_layout,
 )
-from node.local_node import free_ports, is_free
+from node.local_node import _process_status, free_ports, is_free
 from quorumq import DEFAULT_SERVERS, connect
 from quorumq.errors import Unauthenticated
 from tests.integration.forks import run_python
+from tests.integration.watching import until_none
 
 pytestmark = pytest.mark.longer
 
@@ -196,10 +196,11 @@ async def test_failover_and_restart(
         process.send_signal(signal.SIGUSR1)
         await output_until(process, "restarted with pid ")
         pids.append(int((await output_until(process, ".")).rstrip(".")))
-        descriptors = [os.pidfd_open(pid) for pid in pids]
-    for descriptor in descriptors:
-        assert select.select([descriptor], [], [], 60)[0], "a node outlived the killed command"
-        os.close(descriptor)
+
+    async def survivors():
+        return [pid for pid in pids if _process_status(pid)[:1] not in ([], ["Z"])]
+
+    await until_none(survivors)
     assert root.run(["dev", data_dir, "--nodes=1"]) == 2
     assert "was created with --nodes 3, not 1" in capsys.readouterr().err
     async with dev(data_dir), await connect(servers) as client:

@@ -45,4 +45,5 @@ sys.platform = "darwin"
 for module, names in ATTRIBUTES.items():
     for name in names.split():
         vars(module).pop(name, None)
+os.process_cpu_count = os.cpu_count  # On Linux it calls sched_getaffinity.
 sys.addaudithook(refuse)
