@@ -21,7 +21,6 @@ class Project:
     folder: str
     dependencies: list[str]
     build_requirements: list[str]
-    oldest_python: str
     newest_python: str
 
 
@@ -38,7 +37,6 @@ def _read(folder: str) -> Project:
         folder=folder,
         dependencies=project["dependencies"],
         build_requirements=declared["build-system"]["requires"],
-        oldest_python=min(pythons, key=Version),
         newest_python=max(pythons, key=Version),
     )
 

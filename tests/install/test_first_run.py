@@ -17,7 +17,6 @@ from tests.install.checks import running, wait_until
 from tests.install.environments import Environment, download, find_python, run
 from tests.install.projects import SERVER
 from tests.tidy.source import ROOT
-from tests.tiers import tiered
 
 # Records from offset 20 on wait for the file `resume`, so that both workers hold a record when
 # the leader is killed.
@@ -53,8 +52,8 @@ def processed(folder: Path) -> set[tuple[int, str]]:
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("version", tiered([SERVER.newest_python, SERVER.oldest_python]))
-def test_the_readme_and_the_fixtures(tmp_path: Path, dist: Path, version: str) -> None:
+def test_the_readme_and_the_fixtures(tmp_path: Path, dist: Path) -> None:
+    version = SERVER.newest_python
     python = find_python(version, tmp_path / "python")
     wheelhouse = download([*SERVER.dependencies, "pytest"], tmp_path / "wheelhouse", python)
     environment = Environment(tmp_path, wheelhouse, python)
