@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # a killed node is no news here
-# The client as docs/clients/python.md advises: one thread switch a message less.
-os.environ.setdefault("GRPC_EXPERIMENTS", "-event_engine_client,-event_engine_listener")
+# As in the command line, this saves a thread switch per message.
+os.environ.setdefault("GRPC_EXPERIMENTS", "-event_engine_client")
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")  # a program that is started could hang
 
 import click

@@ -150,7 +150,7 @@ def run(arguments: list[str] | None = None) -> int:
     # gRPC reads these variables when a command imports it. Its log would mix with our output.
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     # Without the event engine, the polling thread does the I/O, which saves a switch per message.
-    os.environ.setdefault("GRPC_EXPERIMENTS", "-event_engine_client,-event_engine_listener")
+    os.environ.setdefault("GRPC_EXPERIMENTS", "-event_engine_client")
     # gRPC would start its threads anew in each forked child. That can hang, and `consume --exec`
     # forks for each record.
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
