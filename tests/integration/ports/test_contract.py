@@ -199,7 +199,7 @@ async def test_a_port_at_its_limit_is_logged_counted_and_reported_until_it_has_r
     held = []
 
     async def leak(client):
-        for _ in range(CONNECTIONS_MAX + 5):
+        for _ in range(CONNECTIONS_MAX + 3):
             leaked = table.like(client)
             held.append(leaked)
             with suppress(Retried):

@@ -18,6 +18,15 @@ _SO_ATTACH_FILTER = 26
 _ACCEPT_NOTHING = struct.pack("HBBI", 0x06, 0, 0, 0)  # the BPF program `ret #0`
 
 
+def clear_tls_errors() -> None:
+    """After a TLS socket was reset, Python 3.14 leaves the error in OpenSSL's queue, and raises it
+    again for the thread's other sockets. Beginning a handshake empties that queue."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls = context.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), server_side=True)
+    with suppress(ssl.SSLWantReadError):
+        tls.do_handshake()
+
+
 class Wire(asyncio.Protocol):
     """Takes the place of a simulated server, and passes everything on to a real socket.
 
@@ -43,6 +52,7 @@ class Wire(asyncio.Protocol):
             if subprotocol:
                 self._upgrade(endpoint, subprotocol)
         except OSError:
+            clear_tls_errors()
             self._socket.close()
             raise
         self._socket.setblocking(False)
@@ -78,6 +88,7 @@ class Wire(asyncio.Protocol):
             self._socket.sendall(data)
             self.writes += 1
         except OSError:
+            clear_tls_errors()
             self.has_failed = True
 
     def _read(self) -> None:
@@ -86,6 +97,7 @@ class Wire(asyncio.Protocol):
             with suppress(ConnectionError, ssl.SSLEOFError):
                 while data := self._socket.recv(1 << 20):
                     received += data
+            clear_tls_errors()
             self._loop.call_soon(self._client.close)
             self.stop_reading()
         if received and self._websocket is not None:
