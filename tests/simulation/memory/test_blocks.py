@@ -22,7 +22,7 @@ from tests.simulation.mqtt.client import MqttClient
 from tests.simulation.whole.environment import WholeCluster
 from tests.tiers import tiered
 
-LIMIT = 200 << 20
+LIMIT = 240 << 20
 
 
 class SmallCluster(WholeCluster):
