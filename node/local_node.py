@@ -96,10 +96,14 @@ def _process_status(pid: int) -> list[str]:
         return []
 
 
+def is_process_alive(pid: int) -> bool:
+    """Also works for a process that is not a child of this one, and may remain as a zombie."""
+    return _process_status(pid)[:1] not in ([], ["Z"])
+
+
 def _wait_until_dead(pids: Iterable[int]) -> None:
-    """Waits for killed processes that are not children of this one, and may remain as zombies."""
     for pid in pids:
-        while _process_status(pid)[:1] not in ([], ["Z"]):
+        while is_process_alive(pid):
             time.sleep(0.005)
 
 

@@ -28,7 +28,7 @@ from node.cli.nodes.dev_directory import (
     resolve_layout,
     save_layout,
 )
-from node.local_node import _process_status, free_ports, is_free
+from node.local_node import free_ports, is_free, is_process_alive
 from quorumq import DEFAULT_SERVERS, connect
 from quorumq.errors import Unauthenticated
 from tests.integration.forks import run_python
@@ -198,7 +198,7 @@ async def test_failover_and_restart(
         pids.append(int((await output_until(process, ".")).rstrip(".")))
 
     async def survivors():
-        return [pid for pid in pids if _process_status(pid)[:1] not in ([], ["Z"])]
+        return list(filter(is_process_alive, pids))
 
     await until_none(survivors)
     assert root.run(["dev", data_dir, "--nodes=1"]) == 2
