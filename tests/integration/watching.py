@@ -26,7 +26,17 @@ async def until_none(
 
 
 async def in_sync(client: Client, topic: str) -> None:
-    """Waits until all replicas that the topic should have are voters and lack nothing."""
+    """Waits until all replicas that the topic should have are voters and have what it now holds."""
+    # The leader's `in_sync` tolerates a lag of two heartbeats, so the indexes are compared too.
+    log_ends: dict[int, int] = {}
+
+    def is_complete(partition: admin_pb2.PartitionDescription, wanted: int) -> bool:
+        replicas = partition.replicas
+        voters = [one for one in replicas if one.role == admin_pb2.REPLICA_ROLE_VOTER]
+        if len(replicas) != wanted or sum(one.in_sync for one in voters) != wanted:
+            return False
+        indexes = [one.match_index for one in voters]
+        return min(indexes) >= log_ends.setdefault(partition.partition, max(indexes))
 
     async def lacking() -> list[str]:
         told = await client.admin.describe_topic(topic)
@@ -34,9 +44,7 @@ async def in_sync(client: Client, topic: str) -> None:
         return [
             f"partition {partition.partition}: {partition}"
             for partition in told.partitions
-            if len(partition.replicas) != wanted
-            or not all(replica.in_sync for replica in partition.replicas)
-            or any(one.role != admin_pb2.REPLICA_ROLE_VOTER for one in partition.replicas)
+            if not is_complete(partition, wanted)
         ]
 
     await until_none(lacking)
