@@ -160,3 +160,14 @@ class TaskGroup:
         failure, self._failure = self._failure, None
         if failure is not None and carrier is not None and failure is not carrier:
             carrier.add_note(f"task group {self.name} had failed before: {failure!r}")
+
+
+async def shielded[T](future: asyncio.Future[T]) -> T:
+    """Returns the result of a future, which keeps running if the caller is cancelled.
+
+    asyncio.shield logs an exception that arrives after the cancellation as an error. That does not
+    suit a proposal, whose failure is an ordinary outcome of a change of leader.
+    """
+    if not future.done():
+        await asyncio.wait([future])
+    return future.result()

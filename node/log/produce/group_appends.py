@@ -18,6 +18,7 @@ from operator import attrgetter
 from typing import cast
 
 from cluster.api import NotLeader, Throttled
+from cluster.tasks import shielded
 from node.base.records.ingest import BatchRefused, ingest_steps
 from node.base.records.timestamps import APPEND_TIMED, mark_batch
 from node.base.rpc.call import Deadline
@@ -141,7 +142,7 @@ class GroupAppender:
                 self._count(copies, replies, begun_at)
 
         proposal.add_done_callback(ended)
-        await asyncio.shield(proposal)
+        await shielded(proposal)
         return [copy.number for copy in copies if copy.is_awaited]
 
     async def _valid_copies(

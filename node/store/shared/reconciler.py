@@ -26,7 +26,7 @@ from cluster.api import (
     RaftRefused,
 )
 from cluster.interfaces import CorruptRow, StorageError
-from cluster.tasks import TaskGroup, TaskGroupClosing
+from cluster.tasks import TaskGroup, TaskGroupClosing, shielded
 from node.base.background.timing import SLOW_RETRY_S, retry, wait_at_most
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.instances import Instances
@@ -262,7 +262,7 @@ class _Reconciler:
         if changes.sealed:
             self._host.raft.announce_commit()  # The other founders wait for it.
         for opening in openings:  # If one is lost, the next leader needs its notices.
-            await asyncio.shield(opening)
+            await shielded(opening)
         self._handled_notices = max(self._handled_notices, notices_end)
         self._dequeue_logged(changes, parking)
 

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from cluster.tasks import TaskGroup
+from cluster.tasks import TaskGroup, shielded
 
 
 async def forever(ended: list[str], name: str) -> None:
@@ -213,3 +213,16 @@ async def test_a_group_does_not_wait_for_itself() -> None:
     group.start(suicidal(), name="suicidal")
     with pytest.raises(AssertionError, match="would wait for itself"):
         await group.join()
+
+
+async def test_a_shielded_future_may_fail_silently_after_its_waiter_was_cancelled(caplog) -> None:
+    proposal = asyncio.get_running_loop().create_future()
+    async with TaskGroup("waiters") as group:
+        group.start(shielded(proposal), name="impatient")
+        await a_few_turns()
+        group.cancel()
+    proposal.set_exception(ValueError("the leader has changed"))
+    await a_few_turns()
+    assert not caplog.records
+    with pytest.raises(ValueError, match="the leader has changed"):
+        await shielded(proposal)

@@ -15,6 +15,7 @@ from itertools import chain
 from math import inf
 
 from cluster.api import RaftRefused
+from cluster.tasks import shielded
 from node.base.rpc.errors import RequestRefused
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
 from node.delivery.queue.leader.dead_letter_progress import DeadLetterProgress
@@ -298,7 +299,7 @@ class QueueIdleMark:
         if self._can_place:
             placed = self._propose(0)
             self.is_set = True
-            await asyncio.shield(placed)
+            await shielded(placed)
         return 0 if self.is_outdated else max(0, self._since_ms or 0)
 
     def remove(self) -> None:
@@ -310,7 +311,7 @@ class QueueIdleMark:
     async def record_use(self) -> None:
         """Returns once no later leader can find the mark. Raises the errors of a proposal."""
         if self.is_set:
-            await asyncio.shield(self._propose_removal())
+            await shielded(self._propose_removal())
 
     @property
     def _can_place(self) -> bool:
