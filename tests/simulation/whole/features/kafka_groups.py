@@ -57,16 +57,24 @@ async def _commit(world, member):
     member.node_id = coordinator_of(world.cluster, member.group)
     if not member.node_id or not world.cluster.nodes[member.node_id].is_listening:
         return False
-    shard = shard_of(world.cluster, member.group)
+    shard = _shard_if_any(world, member)
     try:
         async with asyncio.timeout(10):  # A node that crashes never answers.
             await member.commit(7)
     except (GroupRefused, RequestRefused, TimeoutError) as error:
         # `_place` changes the coordinator without any fault.
-        if world.has_faults or shard_of(world.cluster, member.group) == shard:
+        if world.has_faults or _shard_if_any(world, member) == shard:
             world.tolerate(error)
         return False
     return True
+
+
+def _shard_if_any(world, member):
+    """Returns None until the first request for any group has created the shards."""
+    try:
+        return shard_of(world.cluster, member.group)
+    except GroupRefused:
+        return None
 
 
 async def _offsets(member):
