@@ -68,7 +68,7 @@ from node.delivery.kafka_groups.model import (
     MemberClaim,
     PartitionName,
 )
-from node.delivery.kafka_groups.topic_patterns import Spelling, TopicPatterns
+from node.delivery.kafka_groups.topic_patterns import Spelling
 from node.store.metadata.topics.names import escape
 from node.v1.groups_pb2 import GroupAssignment
 from node.v1.objects_pb2 import AuditedObject
@@ -118,7 +118,7 @@ class GroupApi(GroupCalls):
 
     def __init__(self, coordinator: GroupCoordinator, admission: Admission) -> None:
         super().__init__(coordinator, admission)
-        self._patterns = TopicPatterns(admission.catalog)
+        self._patterns = coordinator.patterns
         coordinator.locator.serve_deletions(partial(delete_for_peer, self.delete))
 
     async def find_coordinators(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from functools import partial
 
 from cluster.controller.model import REPLICATION_FACTOR_MAX
@@ -15,6 +15,7 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.work.pace import paced
 from node.store.metadata.holding_queues import held_for
+from node.store.metadata.objects.group_summary import group_summaries
 from node.store.metadata.survey import is_surveyed, surveyed_topics
 from node.store.metadata.topics.model import REPLICATION_FACTOR, Topic
 from node.store.metadata.topics.topic_settings import has_kafka_retention, with_defaults
@@ -62,11 +63,24 @@ class TopologyApi:
         return self._topology.controller
 
     async def all_topics(self, context: RequestContext) -> list[Topic]:
-        """Returns the visible topics, without the shared topics if there are too many of those."""
+        """Returns the visible topics. If there are too many shared ones, it returns only those that
+        Kafka groups use, whose members would otherwise drop them or fail to resolve their ids."""
         with AS_REFUSALS, await self._admission.admit("ListTopics", context):
             await self._topology.catch_up(Deadline.of(context))
-            topics = paced(await surveyed_topics(self._catalog))
-            return [topic async for topic in topics if context.may_list(topic.name)]
+            topics = await surveyed_topics(self._catalog)
+            if not is_surveyed(self._catalog):
+                topics = await self._with_topics_of_groups(topics)
+            return [topic async for topic in paced(topics) if context.may_list(topic.name)]
+
+    async def _with_topics_of_groups(self, topics: Iterable[Topic]) -> list[Topic]:
+        by_name = {topic.name: topic for topic in topics}
+        names = set[str]()
+        async for group in paced(list(group_summaries(self._catalog).values())):
+            names.update(group.topics)
+        async for name in paced(sorted(names.difference(by_name))):
+            if (topic := self._catalog.topic_by_name(name)) is not None:
+                by_name[name] = topic
+        return list(by_name.values())
 
     def stand_ins(self) -> list[Topic]:
         """Returns the topic of the shared groups if `all_topics` omits the topics in them."""

@@ -42,6 +42,7 @@ from node.delivery.kafka_groups.model import (
 from node.delivery.kafka_groups.offsets import GroupOffsets
 from node.delivery.kafka_groups.removal import GroupRemoval
 from node.delivery.kafka_groups.terms import STEP_S, CoordinatorTerm, CoordinatorTerms
+from node.delivery.kafka_groups.topic_patterns import TopicPatterns
 from node.delivery.unused import expires_in_ms, reap
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.coordinator_placement import (
@@ -100,6 +101,8 @@ class GroupCoordinator:
             cluster, router, access, objects, self._offsets, self.locator, tasks
         )
         self.membership = GroupMembership(access.catalog, self._offsets, cluster.platform.random)
+        self.patterns = TopicPatterns(access.catalog)
+        cluster.on_change(self.patterns.catalog_changed)
         self.commits = GroupCommits(router, self._offsets)
         self.removal = GroupRemoval(self._offsets, self.commits)
         cluster.calls.serve(REMOVE_MEMBER, self._remove_here)

@@ -1,6 +1,6 @@
 """Limits the topics in a *survey*: a view of the whole cluster that cannot be paginated.
 
-Statistics, metrics and Kafka's metadata cover the shared topics only while there are at most
+Statistics, metrics and Kafka's metadata cover all shared topics only while there are at most
 SURVEYED_MAX of them, and always cover the dedicated ones.
 """
 

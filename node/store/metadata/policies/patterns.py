@@ -45,14 +45,8 @@ class NamePattern:
             raise ValueError(f"has {found[0]}, but references and verbs are not supported")
         self._match = _compiled(data, PATTERN_STEPS_MAX).match
         # Most names lack the text with which a pattern begins, and need no call of the engine.
-        self._literal = ""  # Every matching name contains this,
-        self._start = ""  # and begins with this.
-        has_alternatives = "|" in _PLAIN_GROUP.sub("", text)
-        start = None if has_alternatives else _LITERAL_START.match(text)
-        if start:
-            anchor, literal = start.groups()
-            self._literal = literal.replace("\\", "")
-            self._start = self._literal if anchor else ""
+        self._literal = literal_start(text)  # Every matching name contains this,
+        self._start = self._literal if text.startswith("^") else ""  # and begins with this.
 
     def occurs_in(self, name: str) -> bool:
         if self._literal not in name or not name.startswith(self._start):
@@ -64,6 +58,13 @@ class NamePattern:
 
 
 compile_pattern = lru_cache(maxsize=4_096)(NamePattern)
+
+
+def literal_start(text: str) -> str:
+    """Returns a text, possibly empty, with which every match of the pattern begins."""
+    has_alternatives = "|" in _PLAIN_GROUP.sub("", text)
+    start = None if has_alternatives else _LITERAL_START.match(text)
+    return start[2].replace("\\", "") if start else ""
 
 
 def check_new_pattern(text: str) -> None:
