@@ -132,3 +132,4 @@ LONG_TIMES: Final = 30  # Leaders accept a TTL or a delay above a year from prot
 LABELLED_LISTENERS: Final = 30  # The listeners of a node are stored with its `cluster_label`.
 REPLACED_PASSWORDS: Final = 30  # Replacing one SCRAM verifier of a user removes the other.
 KEPT_COPIES: Final = 30  # No limit deletes a copy that a mirror of another broker has set aside.
+COUNTED_ENTRIES: Final = 30  # A Redis trim does not count the records that a redrive has hidden.

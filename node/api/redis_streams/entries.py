@@ -342,14 +342,22 @@ class StreamEntriesApi:
 
     @_retried_in_successor
     async def describe(
-        self, topic: str, partition: int, context: RequestContext, *, entries_max: int = 0
+        self,
+        topic: str,
+        partition: int,
+        context: RequestContext,
+        *,
+        entries_max: int = 0,
+        with_length: bool = False,
     ) -> pb.EntriesDescription:
-        """Returns only the length and the ids, unless entries are asked for."""
+        """Returns only the ids and counters, unless entries or the length are asked for."""
         with AS_REFUSALS, await self._admission.admit("ListOffsets", context) as ticket:
             rule = READ_TOPIC if entries_max else _DESCRIBE
             _, group_id = await self._find(ticket, topic, partition, (rule,))
             request = pb.DescribeEntriesRequest(
-                count_max=entries_max, page_bytes_max=UNRESERVED_PAGE_BYTES_MAX
+                count_max=entries_max,
+                page_bytes_max=UNRESERVED_PAGE_BYTES_MAX,
+                omits_length=not with_length,
             )
             described = await self._service.describe(group_id, request, Deadline.of(context))
             if entries_max and context.authorizer is not None:

@@ -153,7 +153,8 @@ def _offset_in(store: PartitionStore, ids: RowIds, base: int, entry_id: int) -> 
     index_in_row = bisect_left(ids, entry_id)
     offset = base + index_in_row
     is_there = index_in_row < len(ids) and ids[index_in_row] == entry_id
-    return offset if is_there and store.machine.live_offset(offset) == offset else -1
+    is_stored = is_there and store.machine.live_offset(offset) == offset
+    return offset if is_stored and store.machine.redrives.present(offset, 1) else -1
 
 
 def visible_last_id(store: PartitionStore) -> int:

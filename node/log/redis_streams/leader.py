@@ -11,11 +11,12 @@ An addition is *undecided* while its result depends on whether such a transactio
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import filterfalse
 from typing import cast
 
+from cluster import features
 from cluster.api import Throttled
 from node.base.records.ingest import Ingested, ingest_steps
 from node.base.records.timestamps import APPEND_TIMED, mark_batch
@@ -30,6 +31,7 @@ from node.log.read.held_back import (
     next_change,
     removal_blocked,
 )
+from node.log.read.redriven import redriven_records
 from node.log.redis_streams import index
 from node.log.redis_streams.batch import pause_if_large
 from node.log.redis_streams.expiry import propose_change
@@ -60,6 +62,7 @@ from node.partition.redis_streams.ids import (
     unpack_id,
     unpack_ids,
 )
+from node.partition.redis_streams.lengths import entry_counter, has_hidden_records
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import (
     SMALL_PARTITION_SHARE,
@@ -119,6 +122,8 @@ class RedisStreamLeader:
         end = store.machine.entries.added_end
         if not change.HasField("delete"):  # A deletion is retried while its entries are hidden.
             await _await_transactions(store)
+        if change.HasField("trim"):
+            await self._raise_version_for_trims(local)
         await _find_offsets(store, change)
         if change.HasField("trim") and store.machine.stable_offset < end:
             _check_trim_reach(store, change.trim)
@@ -174,10 +179,11 @@ class RedisStreamLeader:
         await self._begin_read(local)
         store = local.store
         machine = local.store.machine
+        length = 0 if request.omits_length else await _length(store)
         facts = index.facts(store, needs_first_id=request.count_max > 0)
         window = machine.idempotence
         description = pb.EntriesDescription(
-            length=facts.length,
+            length=length,
             entries_added=facts.entries_added,
             first_id=pack_id(facts.first_id),
             last_id=pack_id(facts.last_id),
@@ -187,7 +193,7 @@ class RedisStreamLeader:
             return description
         if (last := index.last_live_offset(machine, machine.stable_offset)) is not None:
             blocks = last // BLOCK_OFFSETS - machine.live_offset(0) // BLOCK_OFFSETS + 1
-            description.blocks = min(blocks, facts.length)
+            description.blocks = min(blocks, length)
         description.idempotence.duration_s = window.duration_s
         description.idempotence.size_max = window.size_max
         tracked = window.tracked(store.stamp().log_time_ms)
@@ -208,6 +214,15 @@ class RedisStreamLeader:
         """Refuses a request for an old name. No await may lie between this and the proposal."""
         if has_other_name(self._router, local, request.topic):
             raise LeaderNotReady("the stream has just been renamed")
+
+    async def _raise_version_for_trims(self, local: LocalReplica) -> None:
+        """Raises a partition of an earlier release, which would count redriven records."""
+        machine = local.store.machine
+        version = features.COUNTED_ENTRIES
+        if machine.machine_version >= version or not has_hidden_records(machine):
+            return
+        if self._router.catalog.counters.machine_version >= version:
+            await self._router.ensure_machine_version(local, version)
 
     async def _begin_read(self, local: LocalReplica) -> None:
         await local.group.read_index()
@@ -237,7 +252,13 @@ class RedisStreamLeader:
             raise topic_deleted()
         append = await self._ingest(local, topic, request.batch)
         if request.change.add.trims:
+            await self._raise_version_for_trims(local)
             await _find_added_trims(store, request.change.add)
+            if store.machine.redrives.has_returned:
+                # An XADD must not wait for the scan. What it has yet to reach counts as hidden, so
+                # the trim keeps too much at worst, and a later one removes that.
+                redriven = await redriven_records(store)
+                _set_addressed(request.change, [*redriven.ranges(store), redriven.unscanned(store)])
         if any(trim.policy == RefPolicy.ACKED for trim in request.change.add.trims):
             add_needed_offset(self._router, local, request.change)
         self._check_name(local, request)
@@ -325,6 +346,7 @@ async def _find_offsets(store: PartitionStore, change: pb.EntryChange) -> None:
     """Adds what the machine cannot look up. An id keeps its offset, so the result stays true."""
     match change.WhichOneof("kind"):
         case "trim":
+            _set_addressed(change, await _addressed_ranges(store))
             _find_trim_offset(store, change.trim)
         case "delete":
             ids = unpack_ids(change.delete.ids)
@@ -340,6 +362,28 @@ async def _find_offsets(store: PartitionStore, change: pb.EntryChange) -> None:
             change.set_id.next_offset = end = store.machine.next_offset
             if (offset := index.last_live_offset(store.machine, end)) is not None:
                 change.set_id.top_id = pack_id(index.id_at(store, offset) or 0)
+
+
+async def _length(store: PartitionStore) -> int:
+    counter = entry_counter(store.machine, await _addressed_ranges(store))
+    return counter.count(store.machine.stable_offset)
+
+
+async def _addressed_ranges(store: PartitionStore) -> list[range]:
+    """Returns the offsets of all records that are addressed to one queue. Raises LeaderNotReady."""
+    if not store.machine.redrives.has_returned:
+        return []
+    redriven = await redriven_records(store)
+    if redriven.unscanned(store):
+        raise LeaderNotReady("the redriven records of the stream are still being counted")
+    return redriven.ranges(store)
+
+
+def _set_addressed(change: pb.EntryChange, ranges: Iterable[range]) -> None:
+    """Needs no check of the machine version, because replicas ignore the field below 30."""
+    change.ClearField("addressed_bounds")
+    for span in filter(None, ranges):
+        change.addressed_bounds.extend((span.start, span.stop))
 
 
 def _check_trim_reach(store: PartitionStore, trim: pb.EntryTrim) -> None:

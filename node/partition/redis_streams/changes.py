@@ -137,11 +137,11 @@ def change_entries(machine: Partition, data: bytes) -> Outcome:
     effects: tuple[Effect, ...] = ()
     match change.WhichOneof("kind"):
         case "trim":
-            length = machine.count_records()
             trimmer = Trimmer(machine, change, machine.entries.last_id)
+            length = trimmer.length()
             trimmer.trim(change.trim)
             effects = trimmer.finish()
-            result.removed = length - machine.count_records()
+            result.removed = length - trimmer.length()
         case "delete":
             if not machine.compacted.has_room_for_aborts:
                 return _NO_ROOM, ()

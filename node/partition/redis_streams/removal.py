@@ -21,11 +21,12 @@ from node.partition.accounts.account import Cause
 from node.partition.accounts.removals import Deletion
 from node.partition.cleanup.compacted import CHUNK_OFFSETS
 from node.partition.commands import UNSTAMPED, Effect, EntriesDeleted, Trim
-from node.partition.offset_bits import SettledOffsets, inclusive_ranges, lowest
+from node.partition.offset_bits import SettledOffsets, inclusive_ranges, lowest, range_bits
 from node.partition.partition import Partition
 from node.partition.queues import dead_letter_steps, withdrawals
 from node.partition.redis_groups import references
 from node.partition.redis_streams.ids import BLOCK_OFFSETS, DeleteOutcome, RefPolicy, unpack_id
+from node.partition.redis_streams.lengths import counter_of_change
 from node.v1.entries_pb2 import EntryChange, EntryTrim
 
 Range = tuple[int, int]  # the first and the end offset
@@ -66,19 +67,6 @@ def delete_entries(
     return outcomes, remove_ranges(machine, ranges, Cause.CANCELLATION)
 
 
-def offset_keeping(machine: Partition, count: int, end: int) -> int:
-    """Returns the lowest offset from which at most `count` records lie below `end`."""
-    first = machine.first_offset
-    if not (machine.holes or machine.compacted):
-        return max(first, end - count)
-    offsets = range(first, max(first, end - count))
-
-    def keeps_few_enough(offset: int) -> bool:
-        return machine.count_records(offset, end) <= count
-
-    return first + bisect_left(offsets, True, key=keeps_few_enough)
-
-
 def block_start(machine: Partition, offset: int, end: int) -> int:
     """Rounds a trim point down, unless no record of its block and below `end` would be left."""
     start = offset - offset % BLOCK_OFFSETS
@@ -98,8 +86,11 @@ def within_limit(machine: Partition, first: int, offset: int, limit: int) -> int
     return starts[first_exceeding - 1]
 
 
-def acknowledged_ranges(machine: Partition, end: int, count_max: int) -> list[Range]:
-    """Returns the oldest ranges below `end` that no queue needs, with `count_max` records."""
+def acknowledged_ranges(
+    machine: Partition, end: int, count_max: int, hidden: SettledOffsets
+) -> list[Range]:
+    """Returns the oldest ranges below `end` that no queue needs, with `count_max` records that are
+    not `hidden`."""
     end = min([end, *(queue.cursor for queue in machine.queues)])
     ranges: list[Range] = []
     at = machine.live_offset(0)
@@ -108,9 +99,13 @@ def acknowledged_ranges(machine: Partition, end: int, count_max: int) -> list[Ra
         count = min(CHUNK_OFFSETS, end - at)
         stored = machine.stored_bits(at, count)
         spared = stored & references.referenced_bits(machine.queues, at, count)
-        if bits := lowest(stored ^ spared, count_max):
+        bits = stored ^ spared
+        counted = lowest(hidden.unsettled(at, bits), count_max)
+        count_max -= counted.bit_count()
+        if not count_max:
+            bits &= range_bits(0, counted.bit_length())
+        if bits:
             ranges += ((first, last + 1) for first, last in inclusive_ranges(at, bits))
-        count_max -= bits.bit_count()
         if spared:
             spared_chunks += 1
         at = machine.live_offset(at + count)
@@ -175,6 +170,7 @@ class Trimmer:
         self, machine: Partition, change: EntryChange, old_last_id: int, new_ids: Sequence[int] = ()
     ) -> None:
         self._machine = machine
+        self._counter = counter_of_change(machine, change)
         self._needed_from = references.needed_from(change)
         self._old_last_id = old_last_id
         self._new_ids = new_ids
@@ -191,18 +187,18 @@ class Trimmer:
         is_by_length = trim.HasField("length_max")
         self._cause = Cause.LENGTH_LIMIT if is_by_length else Cause.RETENTION
         if is_by_length:
-            offset = offset_keeping(machine, trim.length_max, end)
+            offset = self._counter.offset_keeping(trim.length_max, end)
         else:
             offset = min(self._offset_of(trim), end)
         if policy == RefPolicy.ACKED:
             self._flush()
-            count = machine.count_records(0, offset)
+            count = self._counter.count(offset)
             search_end = min(
                 within_limit(machine, self._trim_point, end, trim.limit), self._needed_from
             )
             if not is_by_length:  # Only MAXLEN removes newer entries in place of the spared ones.
                 search_end = min(search_end, offset)
-            ranges = acknowledged_ranges(machine, search_end, count)
+            ranges = acknowledged_ranges(machine, search_end, count, self._counter.hidden)
             self._effects += remove_ranges(machine, ranges, self._cause)
         elif policy == RefPolicy.DROP:  # Redis does not round these, but it limits them by blocks.
             self._flush()
@@ -215,6 +211,9 @@ class Trimmer:
             self._trim_point = max(
                 self._trim_point, within_limit(machine, self._trim_point, offset, trim.limit)
             )
+
+    def length(self) -> int:
+        return self._counter.count(self._machine.stable_offset)
 
     def finish(self) -> tuple[Effect, ...]:
         self._flush()

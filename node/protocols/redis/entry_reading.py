@@ -122,13 +122,15 @@ async def read_page(
 
 
 async def describe(
-    session: Session, key: bytes, entries_max: int = 0
+    session: Session, key: bytes, entries_max: int = 0, *, with_length: bool = False
 ) -> pb.EntriesDescription | None:
     """Returns None if the key does not exist."""
     api = session.api.stream_entries
     context = session.new_context()
     return await unless_missing(
-        api.describe(*session.stream(key), context, entries_max=entries_max)
+        api.describe(
+            *session.stream(key), context, entries_max=entries_max, with_length=with_length
+        )
     )
 
 
@@ -146,7 +148,7 @@ async def key_checked_first(
 
 
 async def xlen(session: Session, args: Sequence[bytes]) -> Reply:
-    described = await describe(session, args[0])
+    described = await describe(session, args[0], with_length=True)
     return 0 if described is None else described.length
 
 
@@ -165,7 +167,7 @@ async def xinfo_stream(session: Session, args: Sequence[bytes]) -> Reply:
         count = _full_count(args)
     # Without FULL, the reply shows only the first and the last entry.
     entries_max = 1 if count is None else (count or _UNLIMITED)
-    described = await describe(session, key, entries_max)
+    described = await describe(session, key, entries_max, with_length=True)
     if described is None:
         raise CommandError(NO_SUCH_KEY)
     reply = _summary(described)

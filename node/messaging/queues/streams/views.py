@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter
-from weakref import WeakKeyDictionary
 
 from google.protobuf.empty_pb2 import Empty
 
@@ -13,9 +12,9 @@ from node.base.records.ingest import NUMBER_MAX
 from node.base.rpc.call import Deadline
 from node.base.rpc.fan_out import ask_all
 from node.delivery.dead_letters.pending import PendingLetters
+from node.log.read.redriven import redriven_records
 from node.messaging.queues.following.readers import TopicReaders
 from node.messaging.queues.streams.options import StartKind, StreamStart
-from node.messaging.queues.streams.redriven import RedrivenRecords
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import Topic
@@ -40,7 +39,6 @@ class StreamViews:
         self._router = router
         self._consumers = Counter[str]()  # of this node, by topic id
         self.count = router.offer("stream.count", self._count)
-        self._redriven = WeakKeyDictionary[PartitionStore, RedrivenRecords]()
         self._locate = router.offer("stream.locate", _locate)
         cluster.calls.serve(_CONSUMERS, self._serve_consumers)
         cluster.calls.serve(_ALL_CONSUMERS, self._serve_all_consumers)
@@ -107,8 +105,7 @@ class StreamViews:
         await local.group.read_index()
         returned = 0
         if local.store.machine.redrives.has_returned:
-            redriven = self._redriven.setdefault(local.store, RedrivenRecords())
-            await redriven.scan(local.store)
+            redriven = await redriven_records(local.store)
             returned = redriven.count(local.store)
         return stream_counts(self._router.catalog, local, returned)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from itertools import islice
+from weakref import WeakKeyDictionary
 
 from node.base.rpc.call import Deadline
 from node.partition.commands import ADDRESSED
@@ -32,7 +33,7 @@ class RedrivenRecords:
         """Continues the scan up to the latest redrive. Raises CorruptRow."""
         deadline = Deadline(_SCAN_TIMEOUT_S)
         fetcher = OptionalFetcher()
-        while self._scanned_to < store.machine.redrives.last_returned.start and deadline.left_s():
+        while self.unscanned(store) and deadline.left_s():
             try:
                 self._scan_some(store, store.machine.redrives.last_returned.start)
             except NotCached as miss:
@@ -40,13 +41,22 @@ class RedrivenRecords:
                     return
             await asyncio.sleep(0)
 
-    def count(self, store: PartitionStore) -> int:
+    def unscanned(self, store: PartitionStore) -> range:
+        """Returns the offsets among which `ranges` may lack some."""
+        first = max(self._scanned_to, store.machine.first_offset)
+        return range(first, store.machine.redrives.last_returned.start)
+
+    def ranges(self, store: PartitionStore) -> list[range]:
+        """Returns the offsets of the addressed records that are known, in order."""
         machine = store.machine
         self._ranges = [span for span in self._ranges if span.stop > machine.first_offset]
-        ranges = [*self._ranges, machine.redrives.last_returned]
+        return [*self._ranges, machine.redrives.last_returned]
+
+    def count(self, store: PartitionStore) -> int:
+        machine = store.machine
         return sum(
             machine.count_records(span.start, min(span.stop, machine.stable_offset))
-            for span in ranges
+            for span in self.ranges(store)
         )
 
     def _scan_some(self, store: PartitionStore, end: int) -> None:
@@ -65,3 +75,13 @@ class RedrivenRecords:
                     first = self._ranges.pop().start
                 self._ranges.append(range(first, row.next_offset))
         self._scanned_to = min(rows[-1].next_offset, end) if rows else end
+
+
+_SCANS = WeakKeyDictionary[PartitionStore, RedrivenRecords]()
+
+
+async def redriven_records(store: PartitionStore) -> RedrivenRecords:
+    """Continues the partition's scan, and returns it. Raises CorruptRow."""
+    redriven = _SCANS.setdefault(store, RedrivenRecords())
+    await redriven.scan(store)
+    return redriven
