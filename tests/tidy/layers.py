@@ -176,6 +176,7 @@ LIBRARIES = {
     "node.store.storage.value_cipher": "cramjam",
     "node.store.storage.wal_format": "google_crc32c",
     "node.store.tiering.segment": "cryptography",
+    "node.base.deny_statements": "orjson",
     "node.base.encryption": "cryptography",
     "node.api.auth.providers.sealed_passwords": "cryptography",
     "node.cli.backup.encryption": "cryptography",

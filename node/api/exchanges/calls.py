@@ -169,6 +169,7 @@ class RoutingApi:
         wanted = forms.stored_exchange(request, context)
         catalog = self._core.catalog
         await self._review_exchange(wanted.namespace, wanted.name, context)
+        forms.refuse_deny(wanted, catalog.exchange(wanted.namespace, wanted.name))
         may_change = context.has(exchange_right(Action.ADMIN, wanted.namespace, wanted.name))
         if not may_change and catalog.exchange(wanted.namespace, wanted.name):
             wanted = replace(wanted, arguments_json="")

@@ -11,6 +11,7 @@ from google.protobuf.message import Message
 from node.api.access.exchange_rights import describe_right, exchange_right
 from node.api.auth.permissions import Action, Permission
 from node.api.context import DEFAULT_NAMESPACE, RequestContext
+from node.base.deny_statements import DENY_REFUSAL, adds_deny
 from node.base.rpc import paging
 from node.base.rpc.errors import bad_request, check_within
 from node.base.work.pace import pause_if_due
@@ -19,7 +20,7 @@ from node.messaging.routing.default_exchange import default_exchange_refusal
 from node.messaging.routing.hashing import HASH_PROPERTIES
 from node.messaging.routing.router import resource_of
 from node.messaging.routing.sns import changes
-from node.messaging.routing.sns.model import TOPIC_ATTRIBUTES, with_stored_arguments
+from node.messaging.routing.sns.model import TOPIC_ATTRIBUTES, policy_of, with_stored_arguments
 from node.store.metadata.routing.model import (
     BINDINGS_PER_COMMAND_MAX,
     DEFAULT_EXCHANGE,
@@ -76,6 +77,12 @@ def stored_exchange(request: pb.DeclareExchangeRequest, context: RequestContext)
         hash_property=config.hash_property,
         arguments_json=config.arguments_json,
     )
+
+
+def refuse_deny(wanted: StoredExchange, current: StoredExchange | None) -> None:
+    """Raises RequestRefused if the arguments add a Deny statement to an SNS topic's Policy."""
+    if adds_deny(policy_of(wanted), policy_of(current) if current else ""):
+        raise bad_request("config.arguments_json", f"has a Policy that is refused. {DENY_REFUSAL}")
 
 
 def _optional_name(config: Message, field: str) -> tuple[str, ...]:

@@ -27,7 +27,7 @@ from node.api.auth.messages import (
 )
 from node.api.context import RequestContext
 from node.api.exchanges import sns_bindings
-from node.api.exchanges.topology_listing import stored_bindings, stored_exchange
+from node.api.exchanges.topology_listing import refuse_deny, stored_bindings, stored_exchange
 from node.api.policy_rules import check_policy
 from node.api.virtual_host_rules import check_host
 from node.base.config.field_values import field_value
@@ -202,6 +202,8 @@ def _read_exchange(fields: Fields) -> ExchangeInfo:
     arguments = fields.table("arguments") | implied
     flags = {name: getattr(config, name) for name in ("durable", "auto_delete", "internal")}
     config.MergeFrom(amqp.exchange_config(kind, arguments, **flags))
+    request.config.CopyFrom(config)
+    refuse_deny(stored_exchange(request, RequestContext()), current=None)
     return ExchangeInfo(name=name, namespace=read_namespace(fields), config=config)
 
 

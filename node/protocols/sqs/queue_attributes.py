@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import orjson
 
-from node.protocols.sqs.deny_statements import DENY_REFUSAL, adds_deny
+from node.base.deny_statements import DENY_REFUSAL, adds_deny
 from node.protocols.sqs.errors import NOT_TEXT, SqsError, invalid_value, quoted
 
 MESSAGE_BYTES_MAX = 1_048_576

@@ -122,6 +122,13 @@ def as_topic(exchange: StoredExchange) -> SnsTopic:
     return SnsTopic(exchange, name, attributes, texts_in(arguments, _TOPIC_TAGS))
 
 
+def policy_of(exchange: StoredExchange) -> str:
+    """Returns the Policy in the arguments as JSON, even if it was given as a table."""
+    attributes = json_object(exchange.arguments_json).get(TOPIC_ATTRIBUTES)
+    policy = attributes.get("Policy", "") if isinstance(attributes, dict) else ""
+    return policy if isinstance(policy, str) else json.dumps(policy)
+
+
 def topic_of(exchange: StoredExchange | None) -> SnsTopic | None:
     """Returns None unless SNS can name and use the exchange."""
     if exchange is None or not can_have_subscriptions(exchange) or exchange.is_internal:

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 
 import orjson
 
-from node.protocols.sqs.deny_statements import DENY_REFUSAL, adds_deny
+from node.base.deny_statements import DENY_REFUSAL, adds_deny
 from node.protocols.sqs.errors import NOT_TEXT, quoted
 from node.protocols.sqs.shapes import Parameters
 from node.protocols.sqs.sns.errors import SnsError, invalid
