@@ -49,6 +49,7 @@ from node.store.metadata.topics.model import (
     RETAINED_TOPIC,
     SESSION_QUEUE_PREFIX,
     SHARED_TOPIC,
+    ClosedTopic,
     Topic,
     TopicGrowth,
 )
@@ -328,7 +329,7 @@ class AdminTopics:
     # --- delete ----------------------------------------------------------------------------------
 
     async def delete_topic(
-        self, request: pb.DeleteTopicRequest, call: Call
+        self, request: pb.DeleteTopicRequest, call: Call, *, closed: tuple[ClosedTopic, ...] = ()
     ) -> pb.DeleteTopicResponse:
         """Deletes a topic. A repeat succeeds if it has a `topic_id`. For the internal topic that
         holds the shared groups, only the contents of the lost groups are deleted."""
@@ -350,7 +351,7 @@ class AdminTopics:
             await replace_lost_groups(self.cluster, self.access, lost, deadline)
             return pb.DeleteTopicResponse(topic_id=topic.topic_id)
         require_unprotected_records(catalog, topic)
-        command = t.DeleteTopic(topic_id=topic.topic_id)
+        command = t.DeleteTopic(topic_id=topic.topic_id, closed=closed)
         await self.access.command(lambda: command, c.Done, deadline)
         return pb.DeleteTopicResponse(topic_id=command.topic_id)
 

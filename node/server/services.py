@@ -94,6 +94,7 @@ from node.delivery.kafka_groups.share_offsets import ShareOffsets
 from node.delivery.kafka_groups.share_queues import ShareQueues, ShareTopics
 from node.delivery.redis_groups.service import RedisGroupService
 from node.delivery.service import ConsumeService
+from node.log.closing import TopicClosing
 from node.log.events.diverged_replicas import DivergedReplicas
 from node.log.events.service import EventLog
 from node.log.placement.tiering import TieringChecks
@@ -472,8 +473,9 @@ class Services:
         views = QueueViews(router, dispatchers, declarations, self._events, tasks)
         tasks.start(dispatchers.run(on_abandoned=views.delete_abandoned), name="dispatchers")
         sources, unbound = self._consuming.sources, self._routing.topology.delete_queue
+        closing = TopicClosing(cluster, router, self._access, tasks)
         replicated = ReplicatedServices(
-            router, declarations, views, sources, barrier.spread, unbound
+            router, declarations, views, sources, closing, barrier.spread, unbound
         )
         inspector = TransientInspector(cluster, router, transient)
         readers = TopicReaders(self._reading, router.load, router.catalog, self._time, tasks)

@@ -43,7 +43,7 @@ _CATALOG_MACHINE = _each(
     "objects.apply objects.commands objects.model objects.virtual_hosts "
     "copies events.model events.names events.tables kinds mirrors policies.scope renaming sweeps "
     "protection refusals shared "
-    "topics.apply topics.commands topics.growth topics.model topics.tables",
+    "topics.apply topics.closing topics.commands topics.growth topics.model topics.tables",
 )
 
 # Deterministic code imports only what is listed here, and nothing of IMPURE.

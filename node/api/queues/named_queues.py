@@ -24,7 +24,7 @@ from node.api.consent.guard import RequireConsent, guarded
 from node.api.context import RequestContext
 from node.api.destinations.directory import DestinationDirectory, subscriber_of
 from node.base.rpc.errors import RequestRefused
-from node.messaging.queues.handle import QueueHandle, deletion_refusal
+from node.messaging.queues.handle import QueueHandle
 from node.messaging.queues.replicated.queue import total_counts
 from node.messaging.queues.service import NamedQueues
 from node.messaging.queues.spec import spec_of
@@ -242,11 +242,9 @@ class NamedQueueApi:
     ) -> pb.DeleteQueueResponse:
         check = partial(require_on_queue, Action.ADMIN, context)
         key = context.queue_key(request.name, request.namespace)
-        if request.if_empty and (queue := self._service.known(key)) is not None:
-            for member in self._members.of(queue):  # These hold its messages.
-                check(queue)
-                await _require_empty(member, context)
-        info = await self._service.delete(key, request, context, owner=owner, check=check)
+        info = await self._service.delete(
+            key, request, context, owner=owner, check=check, members_of=self._members.of
+        )
         if info is None:
             return pb.DeleteQueueResponse(existed=False)
         count = info.ready_messages
@@ -381,14 +379,6 @@ class MemberQueues:
                 info.member_queues.extend(member.name for member in group)
                 if with_counts:
                     _add_counts(info, [known[_identity(member)] for member in group])
-
-
-async def _require_empty(member: QueueHandle, context: RequestContext) -> None:
-    await member.quiesce()
-    info = await member.describe(context, renew=False)
-    condition = pb.DeleteQueueRequest(name=member.name, if_empty=True)
-    if info is not None and (refusal := deletion_refusal(condition, info)) is not None:
-        raise refusal
 
 
 def _add_counts(info: QueueInfo, members: Sequence[QueueInfo]) -> None:

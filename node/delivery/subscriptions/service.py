@@ -45,7 +45,7 @@ from node.store.metadata.topics.delivery_controls import (
     has_controls,
     pause_end_ms,
 )
-from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
+from node.store.metadata.topics.model import ClosedTopic, Subscription, SubscriptionKind, Topic
 from node.store.replica.progress import progress_of
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.messaging_pb2 import (
@@ -213,14 +213,18 @@ class AdminSubscriptions:
         return row
 
     async def delete_subscription(
-        self, request: pb.DeleteSubscriptionRequest, call: Call
+        self,
+        request: pb.DeleteSubscriptionRequest,
+        call: Call,
+        *,
+        closed: tuple[ClosedTopic, ...] = (),
     ) -> pb.DeleteSubscriptionResponse:
         """Deletes a subscription. A partition that does not answer drops its position later
         (node/log/maintenance.py). Nobody can read it meanwhile, because ids are never reused."""
         deadline = Deadline.of(call)
         topic, row = await subscription_of(self.access, request, deadline)
         require_unprotected(self.access.catalog, row)
-        await self.delete_row(row.subscription_id, deadline)
+        await self.delete_row(row.subscription_id, deadline, closed)
         forget = pb.DeleteSubscriptionRequest(name=row.subscription_id)
         within = Deadline(min(FORGET_S, deadline.left_s()))
         answers = await self.router.ask_all(topic.group_ids, self.views.forget, forget, within)
@@ -233,9 +237,11 @@ class AdminSubscriptions:
                 )
         return pb.DeleteSubscriptionResponse(subscription_id=row.subscription_id)
 
-    async def delete_row(self, subscription_id: str, deadline: Deadline) -> None:
+    async def delete_row(
+        self, subscription_id: str, deadline: Deadline, closed: tuple[ClosedTopic, ...] = ()
+    ) -> None:
         """Removes a subscription from the catalog, without telling its partitions."""
-        command = t.DeleteSubscription(subscription_id=subscription_id)
+        command = t.DeleteSubscription(subscription_id=subscription_id, closed=closed)
         # It existed just now, so an attempt whose answer was lost has deleted it.
         with ignoring("SUBSCRIPTION_NOT_FOUND"):
             await self.access.command(lambda: command, c.Done, deadline)

@@ -71,6 +71,8 @@ class ParkedAppends:
             return None
         if not topic.is_shared or self._catalog.is_passive(topic.number):
             return None
+        if topic.number in self._catalog.closed_topics:
+            return None
         try:
             return self._prepare(host, topic, append)
         except RaftRefused:

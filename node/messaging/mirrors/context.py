@@ -20,17 +20,16 @@ from node.base.rpc.errors import RequestRefused
 from node.log.copying.importer import CommandWriter, Proposer
 from node.messaging.policies.arrivals import ArrivalEstimator
 from node.partition.commands import (
-    UNSTAMPED,
     MirroredStamp,
-    RequireCatalog,
 )
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.drained_queues import drained_subscriptions
 from node.store.metadata.mirrors.commands import PutMirror
 from node.store.metadata.mirrors.model import COPYING_PHASES, StoredMirror
-from node.store.metadata.partition_router import PartitionOperation, PartitionRouter, propose
+from node.store.metadata.partition_router import PartitionOperation, PartitionRouter
 from node.store.metadata.sweeps.model import WakeAll
+from node.store.metadata.write_gate import require_catalog
 from node.store.replica.local import LocalReplica
 from node.store.storage.disk_watch import DiskRoom
 from node.v1.mirror_catalog_pb2 import StoredMirrorLabel
@@ -147,13 +146,11 @@ class MirrorContext:
             await self.submit(WakeAll())
 
     async def require_catalog(self, host: LocalReplica, version: int) -> None:
-        """Logs that the leaders of a Raft group need this version of the catalog. Afterwards, the
-        group applies no command that was proposed under an older one. Raises the errors of
-        `propose`."""
+        """Logs that the leaders of a Raft group need at least this version of the catalog. Raises
+        the errors of `propose`."""
         if self.catalog.version < version:
             await self.access.current(Deadline(HOLD_S))
-        if host.store.machine.mirror.catalog_version != version:
-            await propose(host, RequireCatalog(UNSTAMPED, version))
+        await require_catalog(host, self.catalog)
 
 
 class MirrorWriter(CommandWriter):

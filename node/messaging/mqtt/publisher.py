@@ -32,7 +32,7 @@ from node.messaging.mqtt.message import MqttMessage, live_space, record_of
 from node.messaging.mqtt.routing.matching import Audience, SubscriptionMatcher
 from node.messaging.mqtt.topic_copies import TopicCopies
 from node.messaging.routing.publisher import HELD_BYTES_MAX, PATIENCE_S, OrderedPublisher
-from node.messaging.routing.refusals import RefusedByExclusiveQueues
+from node.messaging.routing.refusals import RefusedByAllQueues
 from node.messaging.routing.service import RoutingCore
 from node.messaging.routing.slices import COPY_OVERHEAD_BYTES, SLICE_BYTES
 from node.messaging.routing.submission import Failures, RoutedMessage
@@ -354,7 +354,7 @@ class MqttPublisher(OrderedPublisher):
         for copies, size, result in tags:
             outcome: int | RequestRefused = _count(copies)
             for failure in failures[first : first + len(copies)]:
-                if failure is not None and not isinstance(failure, RefusedByExclusiveQueues):
+                if failure is not None and not isinstance(failure, RefusedByAllQueues):
                     outcome = failure
                     if failure.is_temporary:
                         self._refuse_later_messages(failure)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Protocol
 
 from node.base.rpc.call import Call
@@ -61,9 +62,12 @@ class QueueHandle(Protocol):
         """Discards the ready messages, and returns their number. A replicated queue keeps those
         that have arrived since the preview that gave the `consent`."""
 
-    async def delete(self, request: pb.DeleteQueueRequest, call: Call) -> pb.QueueInfo | None:
+    async def delete(
+        self, request: pb.DeleteQueueRequest, call: Call, members: Sequence[QueueHandle] = ()
+    ) -> pb.QueueInfo | None:
         """Returns the last counts, once no node routes to the queue. A replicated queue counts
-        its delayed messages as ready ones."""
+        its delayed messages as ready ones. `if_empty` also applies to the `members`, which hold
+        the messages of a wildcard subscriber."""
 
     async def claim(self, call: Call) -> bool:
         """Completes an automatic deletion that is due, and returns whether the queue is left. The

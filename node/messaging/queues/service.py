@@ -166,6 +166,7 @@ class NamedQueues:
         *,
         owner: QueueOwner | None,
         check: Callable[[QueueHandle], None],
+        members_of: Callable[[QueueHandle], Sequence[QueueHandle]] = lambda _queue: (),
     ) -> pb.QueueInfo | None:
         """Returns the queue's last counts, or None if there was no such queue."""
         queue = await self._owned(key, owner, call) if owner else None
@@ -179,7 +180,8 @@ class NamedQueues:
         if queue is None:
             return None
         check(queue)
-        return await queue.delete(request, call)
+        members = members_of(queue) if request.if_empty else ()
+        return await queue.delete(request, call, members)
 
     async def count_exclusive(self, key: str) -> int | None:
         """Returns the messages that would end with an exclusive queue, or None if there is no such

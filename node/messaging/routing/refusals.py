@@ -34,8 +34,9 @@ class RefusedByQueue(RequestRefused):
     """Reports a valid message that the settings of a bound queue refuse. Others may have it."""
 
 
-class RefusedByExclusiveQueues(RefusedByQueue):
-    """Reports a valid message that has only exclusive queues, all of which refuse it."""
+class RefusedByAllQueues(RefusedByQueue):
+    """Reports a valid message that none of its queues has stored, because they are exclusive and
+    refuse it, or were deleted as empty."""
 
 
 def is_by_queue(refused: RequestRefused) -> bool:

@@ -8,6 +8,8 @@ queues refuses its copy:
 - If the queue's settings refuse the copy, for example for its size, the message fails with a
   RefusedByQueue. Adapters report that without closing the publisher's channel.
 - If that queue is exclusive, the message fails only if none of its queues has stored it.
+- If the queue has been deleted, the copy ends with it. But a queue that was deleted as empty cannot
+  have had the copy, so the message then fails if none of its queues has stored it.
 
 An SNS subscription with a RedrivePolicy gets a second chance before these rules apply: its refused
 copy is sent to its dead-letter queue.
@@ -29,7 +31,7 @@ from node.log.produce.publications import OnOutcomes, Outcome, PublishOptions
 from node.messaging.queues.transient.directory import TransientTarget
 from node.messaging.routing.refusals import (
     MayName,
-    RefusedByExclusiveQueues,
+    RefusedByAllQueues,
     RefusedByQueue,
     asks_for_nack,
     explained,
@@ -274,6 +276,8 @@ class Submission:
             self._drop_reasons[index] = refusal
             if storage_id in route.subscribers or self._catalog.topic_by_id(storage_id):
                 self._replicated_refusals[index] = storage_id, refusal
+        elif storage_id not in route.subscribers and self._catalog.was_deleted_as_empty(storage_id):
+            self._drop_reasons.setdefault(index, refusal)
         if storage_id in route.subscribers:
             self._statistics.unroutable.for_subscriber(
                 route.exchange, route.subscribers[storage_id].name
@@ -313,7 +317,7 @@ class Submission:
                 failure = RefusedByQueue.from_error(named.error)
             elif len(self.dropped_copies[index]) > route.extra_copies:
                 refusal = last_refusal
-                failure = RefusedByExclusiveQueues.from_error(refusal.error)
+                failure = RefusedByAllQueues.from_error(refusal.error)
             else:
                 continue
             is_own_fault = not is_valid(data + route.exchange_header)

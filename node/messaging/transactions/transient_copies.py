@@ -19,7 +19,7 @@ from node.messaging.queues.transient.directory import TransientTarget
 from node.messaging.queues.transient.prepared import PreparedCopies
 from node.messaging.routing.awaited_copies import store_copies
 from node.messaging.routing.copies import CopySender
-from node.messaging.routing.refusals import RefusedByExclusiveQueues
+from node.messaging.routing.refusals import RefusedByAllQueues
 from node.messaging.routing.router import Route
 from node.messaging.routing.submission import RoutedMessage
 from node.messaging.transactions.coordinators import Coordinators
@@ -85,7 +85,7 @@ class TransientCopies:
             if refused is None:
                 continue
             is_replicated = any(map(catalog.topic_by_id, route.topic_ids))
-            if not (is_replicated and isinstance(refused, RefusedByExclusiveQueues)):
+            if not (is_replicated and isinstance(refused, RefusedByAllQueues)):
                 raise refused
 
     def watch(self, step: own.CoordinatorCommand) -> None:

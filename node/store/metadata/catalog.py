@@ -38,6 +38,7 @@ from node.store.metadata.shared.model import FIRST_INSTANCE_ID, topic_of_instanc
 from node.store.metadata.sweeps.apply import advance_sweep, wake_all
 from node.store.metadata.sweeps.model import AdvanceSweep, WakeAll
 from node.store.metadata.topics import apply as apply_topics
+from node.store.metadata.topics import closing as apply_closing
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics import growth as apply_growth
 from node.store.metadata.topics.model import (
@@ -72,6 +73,8 @@ class TopicCatalog(MirrorTables, Catalog):
         t.RaiseReplication: apply_topics.raise_replication,
         t.BeginGrowth: apply_growth.begin_growth,
         t.FinishGrowth: apply_growth.finish_growth,
+        t.CloseTopics: apply_closing.close_topics,
+        t.ReopenTopics: apply_closing.reopen_topics,
         t.DeleteTopic: apply_topics.delete_topic,
         RenameTopic: rename_topic,
         RecordEvents: lambda tables, command: tables.event_log.record_events(command),

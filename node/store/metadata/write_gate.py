@@ -1,10 +1,11 @@
-"""Keeps the leaders of read-only topics from proposing commands.
+"""Keeps the leaders of read-only or closed topics from proposing commands.
 
 A mirror's copy accepts only the commands of its mirror. A source that has handed over to its
-standby accepts only those that end earlier work.
+standby accepts only those that end earlier work. A closed topic (node/log/closing.py) accepts all
+commands but appends.
 
-A leader with a stale catalog might not know that its topic is read-only. A partition can therefore
-require a version of the catalog, which its leader must know before it proposes anything.
+A leader with a stale catalog might not know that its topic is read-only or closed. A partition can
+therefore require a version of the catalog, which its leader must know before it proposes anything.
 """
 
 from __future__ import annotations
@@ -16,6 +17,8 @@ from cluster.tasks import TaskGroup
 from node.base.background.keyed_tasks import KeyedTasks
 from node.base.rpc.errors import ReadOnly
 from node.partition.commands import (
+    UNSTAMPED,
+    Append,
     AwaitPlaces,
     EndTransaction,
     NoteDecision,
@@ -25,11 +28,21 @@ from node.partition.commands import (
     SetMachineVersion,
 )
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.partition_operations import propose
 from node.store.replica import codec
+from node.store.replica.local import LocalReplica
 from node.store.replica.store import PartitionStore
 
 # With these, a source that has handed over still finishes its transactions and serves its log.
 _ENDINGS = EndTransaction, NoteDecision, AwaitPlaces, SetMachineVersion
+
+
+async def require_catalog(host: LocalReplica, catalog: TopicCatalog) -> None:
+    """Logs that the leaders of a Raft group need this node's version of the catalog. Afterwards,
+    the group applies no command that was proposed under an older one. Raises the errors of
+    `propose`."""
+    if host.store.machine.mirror.catalog_version != catalog.version:
+        await propose(host, RequireCatalog(UNSTAMPED, catalog.version))
 
 
 class WriteGate:
@@ -46,6 +59,8 @@ class WriteGate:
         number. `host` is the store of the Raft group, which may be a shared one."""
         if host.machine.mirror.catalog_version > self._catalog.version:
             self._require_refresh(host)
+        if topic in self._catalog.closed_topics and isinstance(codec.decode(data), Append):
+            raise Transferring("a queue of the topic is being deleted")
         if not self._catalog.mirrors and not codec.is_mirrored(data):
             return
         row = self._catalog.topic(topic)

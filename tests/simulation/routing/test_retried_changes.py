@@ -10,6 +10,8 @@ from node.store.metadata.routing import commands as r
 from tests.simulation.amqp.harness import with_amqp
 from tests.simulation.catalog_delays import DelayedCommand, controller_followers
 
+pytestmark = pytest.mark.longer
+
 DECLARE = m.ExchangeDeclare(exchange="x", type="fanout")
 DELETE = m.ExchangeDelete(exchange="x")
 BIND = m.QueueBind(queue="q", exchange="x")

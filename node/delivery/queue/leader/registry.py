@@ -130,6 +130,8 @@ class DispatcherRegistry:
         """Asks the queues of a partition that this node leads. See `Dispatcher.admit`."""
         if not local.store.machine.applied_index and local.opening is not None:
             return False
+        if local.topic in self._router.catalog.closed_topics:
+            return False  # Entries for several topics do not pass the WriteGate of each.
         dispatcher = self._dispatchers.get(local.group.group_id)
         if dispatcher is not None and dispatcher.local is local and dispatcher.admits_all:
             return True

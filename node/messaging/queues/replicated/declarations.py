@@ -37,7 +37,13 @@ from node.store.metadata.routing.filter_index import FILTERS_ATTRIBUTE, without_
 from node.store.metadata.subscription_names import named_subscription
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics import subscription_settings as settings
-from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic, namespace_of
+from node.store.metadata.topics.model import (
+    ClosedTopic,
+    Subscription,
+    SubscriptionKind,
+    Topic,
+    namespace_of,
+)
 from node.store.metadata.topics.names import SEPARATOR
 from node.store.metadata.topics.queue_settings import NotForStreams
 from node.store.metadata.topics.recorded_arguments import with_recorded
@@ -178,25 +184,31 @@ class QueueDeclarations:
 
         await self._objects.write(make, Deadline.of(call))
 
-    async def delete(self, queue: NamedQueue, call: Call) -> None:
-        """Deletes what was created for the queue, but no topic that others need."""
+    async def delete(
+        self, queue: NamedQueue, call: Call, closed: tuple[ClosedTopic, ...] = ()
+    ) -> None:
+        """Deletes what was created for the queue, but no topic that others need. It deletes no
+        message if one of the `closed` topics has been reopened."""
         topic = self._catalog.topic_by_id(queue.topic_id)
         if topic is None:
             return
         try:
-            await self._remove_most_filters(queue, call)
+            if not closed:  # A deletion that is refused must leave the filters.
+                await self._remove_most_filters(queue, call)
             if not queue.owns_subscription:
                 await self._objects.delete(partial(self._object_of, queue), Deadline.of(call))
             elif queue.owns_topic and not self._is_needed_by_others(queue, topic):
                 request = pb.DeleteTopicRequest(name=topic.name, topic_id=topic.topic_id)
-                await self._topics.delete_topic(request, call)
+                await self._topics.delete_topic(request, call, closed=closed)
             elif queue.is_stream:
-                await self._subscriptions.delete_row(queue.subscription_id, Deadline.of(call))
+                await self._subscriptions.delete_row(
+                    queue.subscription_id, Deadline.of(call), closed
+                )
             else:
                 deletion = pb.DeleteSubscriptionRequest(
                     topic=topic.name, name=queue.subscription, subscription_id=queue.subscription_id
                 )
-                await self._subscriptions.delete_subscription(deletion, call)
+                await self._subscriptions.delete_subscription(deletion, call, closed=closed)
         except RequestRefused:
             # Another caller may have been faster.
             if self._catalog.subscription_by_id(queue.subscription_id) is not None:

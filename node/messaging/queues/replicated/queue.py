@@ -21,7 +21,8 @@ from node.base.rpc.errors import RequestRefused
 from node.delivery.push.replicated import BufferCount
 from node.delivery.push.source import ConsumerOptions, LeasingSource, MessageSource, PushReceiver
 from node.delivery.push.sources import ReplicatedSources
-from node.messaging.queues.handle import deletion_refusal
+from node.log.closing import TopicClosing
+from node.messaging.queues.handle import QueueHandle, deletion_refusal
 from node.messaging.queues.replicated.declarations import QueueDeclarations
 from node.messaging.queues.replicated.directory import NamedQueue
 from node.messaging.queues.replicated.views import BrokerCall, QueueViews, count_as_ready
@@ -60,6 +61,7 @@ class ReplicatedServices:
     declarations: QueueDeclarations
     views: QueueViews
     sources: ReplicatedSources
+    closing: TopicClosing
     spread: Callable[[], Awaitable[object]]
     delete_unbound: Callable[[NamedQueue, Callable[[Call], Awaitable[None]], Call], Awaitable[None]]
 
@@ -255,28 +257,63 @@ class ReplicatedQueue:
         answers = await self._ask(self._services.views.purge, request, call, Deadline.of(call))
         return None if answers is None else sum(answer.purged_messages for answer in answers)
 
-    async def delete(self, request: pb.DeleteQueueRequest, call: Call) -> pb.QueueInfo | None:
-        """Deletes the queue. The check of the conditions and the deletion are not atomic."""
+    async def delete(
+        self, request: pb.DeleteQueueRequest, call: Call, members: Sequence[QueueHandle] = ()
+    ) -> pb.QueueInfo | None:
+        """Deletes the queue. `if_unused` can miss a consumer that arrives after the check."""
         self._require_unprotected()
         info: pb.QueueInfo | None = self.settings()
         is_conditional = request.if_unused or request.if_empty
         if is_conditional:
-            info = await self._final_count(call, Deadline.of(call))
+            info = await self._checked_count(request, members, call)
         else:
             # A queue that has lost its majority, or is not open yet, can be deleted nevertheless.
             deadline = Deadline(min(_LAST_COUNT_TIMEOUT_S, Deadline.of(call).left_s() / 2))
             with suppress(RequestRefused):
                 info = await self._final_count(call, deadline)
         if info is not None:
-            if (refusal := deletion_refusal(request, info)) is not None:
-                raise refusal
             delete = partial(self._services.declarations.delete, self._row)
-            if is_conditional:  # Nothing may delay it after the check.
+            if request.if_empty and self._services.closing.is_available:
+                info = await self._delete_while_closed(request, members, call)
+            elif is_conditional:  # Nothing may delay it after the check.
                 await delete(call)
             else:
                 await self._services.delete_unbound(self._row, delete, call)
         await self._services.spread()
         return info
+
+    async def _checked_count(
+        self, request: pb.DeleteQueueRequest, members: Sequence[QueueHandle], call: Call
+    ) -> pb.QueueInfo | None:
+        """Returns the last counts. Raises RequestRefused if they violate a condition."""
+        for member in members:
+            await _require_empty(member, call)
+        info = await self._final_count(call, Deadline.of(call))
+        if info is not None and (refusal := deletion_refusal(request, info)) is not None:
+            raise refusal
+        return info
+
+    async def _delete_while_closed(
+        self, request: pb.DeleteQueueRequest, members: Sequence[QueueHandle], call: Call
+    ) -> pb.QueueInfo | None:
+        """Checks the conditions again while no message can arrive, and deletes the queue. Closing
+        delays publishers, so only a queue that has passed the check once gets here."""
+        closing = self._services.closing
+        topic_ids = [self.storage_id, *(member.storage_id for member in members)]
+        deadline = Deadline.of(call)
+        while True:
+            async with closing.closed(topic_ids, deadline) as closed:
+                # A node that knows of the closing does not confirm a message that comes too late.
+                await self._services.spread()
+                if (info := await self._checked_count(request, members, call)) is None:
+                    return None
+                try:
+                    await self._services.declarations.delete(self._row, call, closed)
+                except RequestRefused:
+                    if not (closing.has_reopened(closed) and deadline.left_s() > 0):
+                        raise
+                else:
+                    return info
 
     async def claim(self, call: Call) -> bool:
         if not self._may_be_unwanted():
@@ -372,6 +409,14 @@ class ReplicatedQueue:
                 raise answer
             answers.append(answer)
         return answers
+
+
+async def _require_empty(member: QueueHandle, call: Call) -> None:
+    await member.quiesce()
+    info = await member.describe(call, renew=False)
+    condition = pb.DeleteQueueRequest(name=member.name, if_empty=True)
+    if info is not None and (refusal := deletion_refusal(condition, info)) is not None:
+        raise refusal
 
 
 def total_counts(parts: Sequence[pb.QueueInfo]) -> pb.QueueInfo:

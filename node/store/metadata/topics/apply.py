@@ -39,6 +39,7 @@ from node.store.metadata.security.tables import SecurityTables
 from node.store.metadata.shared.apply import choose_slot
 from node.store.metadata.shared.model import instance_id
 from node.store.metadata.topics import commands as t
+from node.store.metadata.topics.closing import refuse_reopened, reopen
 from node.store.metadata.topics.model import (
     COORDINATOR_VERSIONS,
     EPOCH_MAX,
@@ -197,6 +198,9 @@ def delete_topic(tables: TopicTables, command: t.DeleteTopic) -> CatalogReply:
         return unknown_topic(tables, command.topic_id)
     if topic.name == SHARED_TOPIC:
         return conflict(f"{topic.name} holds the shared topics")
+    if refused := refuse_reopened(tables, command.closed):
+        return refused
+    reopen(tables, command.closed)
     has_holding_queues = tables.counters.machine_version >= features.DELAYED_TOPICS
     if has_holding_queues and (holding := holding_topic(tables, topic.name)) is not None:
         delete_topic(tables, t.DeleteTopic(topic_id=holding.topic_id))
@@ -207,7 +211,13 @@ def delete_topic(tables: TopicTables, command: t.DeleteTopic) -> CatalogReply:
     for subscription in tables.subscriptions_of(topic.number):
         _drop_subscription(tables, subscription)
     tables.drop(topic)
-    tables.put(DeletedTopic(number=topic.number, topic_id=topic.topic_id, name=topic.name))
+    deleted = DeletedTopic(
+        number=topic.number,
+        topic_id=topic.topic_id,
+        name=topic.name,
+        was_closed=bool(command.closed),
+    )
+    tables.put(deleted)
     return Done()
 
 
@@ -304,6 +314,9 @@ def delete_subscription(tables: TopicTables, command: t.DeleteSubscription) -> C
     old = tables.subscription_by_id(command.subscription_id)
     if old is None:
         return refusal(t.TopicReason.SUBSCRIPTION_NOT_FOUND, f"no {command.subscription_id}")
+    if refused := refuse_reopened(tables, command.closed):
+        return refused
+    reopen(tables, command.closed)
     topic = tables.topic(old.topic)
     assert topic is not None, f"{old.subscription_id} has no topic"
     for row in tables.objects_of_topic(topic.topic_id):

@@ -9,7 +9,7 @@ from __future__ import annotations
 from enum import StrEnum
 
 from cluster.controller.commands import CatalogCommand, CatalogReply
-from node.store.metadata.topics.model import IdleMark, SubscriptionKind
+from node.store.metadata.topics.model import ClosedTopic, IdleMark, SubscriptionKind
 
 
 class TopicReason(StrEnum):
@@ -99,10 +99,26 @@ class FinishGrowth(CatalogCommand):
     assignment: tuple[int, ...]
 
 
+class CloseTopics(CatalogCommand):
+    """Closes those of the topics that are open. A late repeat only delays their records."""
+
+    numbers: tuple[int, ...]
+
+
+class ReopenTopics(CatalogCommand):
+    """Ends exactly these closings. A repeat changes nothing."""
+
+    closed: tuple[ClosedTopic, ...]
+
+
 class DeleteTopic(CatalogCommand):
-    """Deletes a topic with its groups. A repeat succeeds."""
+    """Deletes a topic with its groups. A repeat succeeds.
+
+    The deletion is refused unless the topics in `closed` have stayed closed, and it reopens them.
+    """
 
     topic_id: str
+    closed: tuple[ClosedTopic, ...] = ()
 
 
 class CreateSubscription(CatalogCommand):
@@ -125,6 +141,7 @@ class DeleteSubscription(CatalogCommand):
     """Deletes a subscription. A repeat is refused with SUBSCRIPTION_NOT_FOUND."""
 
     subscription_id: str
+    closed: tuple[ClosedTopic, ...] = ()  # as in DeleteTopic
 
 
 class SetIdleMarks(CatalogCommand):

@@ -180,6 +180,15 @@ class DeletedTopic:
     number: int
     topic_id: str
     name: str
+    was_closed: bool = False  # It was deleted on the condition that its queue was empty.
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClosedTopic:
+    """Makes the leaders of a topic hold new records (node/log/closing.py)."""
+
+    number: int
+    version: int  # of the catalog when it was closed, which tells one closing from the next
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

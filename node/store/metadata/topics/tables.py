@@ -35,6 +35,7 @@ from node.store.metadata.topics.model import (
     SHARED_TOPIC,
     STREAM_PLACEHOLDER,
     TRANSACTIONS_TOPIC,
+    ClosedTopic,
     DeletedTopic,
     IdleMark,
     NamedProducer,
@@ -132,6 +133,8 @@ class TopicTables(Tables):
         self._add(self._topics).follow(self._topic_changed)
         deleted = Table("deleted_topics", DeletedTopic, block_rows=256, rows_max=DELETED_TOPICS_MAX)
         self._deleted_by_id = self._add(deleted).unique(lambda row: row.topic_id)
+        closed = Table("closed_topics", ClosedTopic, block_rows=64)
+        self.closed_topics: Mapping[int, ClosedTopic] = self._add(closed).rows  # by topic number
         self._subscriptions = _SubscriptionTable()
         self._add(self._subscriptions).follow(self._subscription_changed)
         producers = Table("producers", NamedProducer, lambda row: row.producer_id, block_rows=1024)
@@ -327,6 +330,14 @@ class TopicTables(Tables):
     def was_deleted(self, topic_id: str) -> bool:
         """Returns whether the topic is among the last DELETED_TOPICS_MAX that were deleted."""
         return topic_id in self._deleted_by_id
+
+    def was_deleted_as_empty(self, topic_id: str) -> bool:
+        """Takes a topic that is known to be deleted. If this catalog has yet to learn of that, the
+        topic is still closed here."""
+        if (deleted := self._deleted_by_id.get(topic_id)) is not None:
+            return deleted.was_closed
+        topic = self.topic_by_id(topic_id)
+        return topic is not None and topic.number in self.closed_topics
 
     def subscription(self, number: int) -> Subscription | None:
         if (row := self._subscriptions.rows.get(number)) is not None:
