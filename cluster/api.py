@@ -233,7 +233,8 @@ class Cluster:
             keep=self._store_membership,
             new_cluster_id=bootstrap.new_cluster_id,
         )
-        self.machine, self.controller = machine, ControllerAccess(host, machine)
+        self.machine = machine
+        self.controller = ControllerAccess(host, machine, bootstrap.identity.boot_id)
         self.recovery = Recovery(host, self.controller)
         self.readiness = Readiness(host, self.controller)
         self._directory = MemberDirectory(host, self.catalog, bootstrap.initial_peers)

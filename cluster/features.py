@@ -133,5 +133,5 @@ LABELLED_LISTENERS: Final = 30  # The listeners of a node are stored with its `c
 REPLACED_PASSWORDS: Final = 30  # Replacing one SCRAM verifier of a user removes the other.
 KEPT_COPIES: Final = 30  # No limit deletes a copy that a mirror of another broker has set aside.
 COUNTED_ENTRIES: Final = 30  # A Redis trim does not count the records that a redrive has hidden.
-REMOVED_ROUTES: Final = 30  # A late command does not restore a removed binding or exchange.
+BATCH_IDS: Final = 30  # The catalog applies a batch that has an id only once.
 CLOSED_TOPICS: Final = 30  # No record enters a queue between the check of `if_empty` and its end.

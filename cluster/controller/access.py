@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from itertools import count
 
 from google.protobuf.empty_pb2 import Empty
 
@@ -46,9 +47,10 @@ class ControllerAccess:
     theirs.
     """
 
-    def __init__(self, host: Host, machine: CatalogMachine) -> None:
+    def __init__(self, host: Host, machine: CatalogMachine, boot_id: str) -> None:
         self._host = host
         self._machine = machine
+        self.batch_ids = (f"{boot_id}/{number}" for number in count())  # unique in the cluster
         self._propose_method = machine.codec.command_method("controller.propose")
         self._base_log_ms = 0  # log time and monotonic time when this replica became leader
         self._base_monotonic_ms = 0

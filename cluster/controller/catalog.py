@@ -48,9 +48,17 @@ class Catalog(Tables):
         """Applies one committed command. `take_changes` then reports what it changed."""
         self.stamp(log_time_ms=stamp.log_time_ms, wall_ms=stamp.wall_ms)
         if isinstance(command, c.CommandBatch):
-            replies = tuple(map(self._apply, command.commands))
+            replies = self._apply_batch(command)
             return c.BatchApplied(version=self.version, replies=replies)
         return self._apply(command)
+
+    def _apply_batch(self, batch: c.CommandBatch) -> tuple[c.CatalogReply, ...]:
+        if (earlier := self.applied_batches.get(batch.batch_id)) is not None:
+            return earlier.replies
+        replies = tuple(map(self._apply, batch.commands))
+        if batch.batch_id:
+            self.remember_batch(batch.batch_id, replies)
+        return replies
 
     def _apply(self, command: c.CatalogCommand) -> c.CatalogReply:
         self.changed = False

@@ -221,9 +221,14 @@ class FinishOperation(CatalogCommand):
 
 class CommandBatch(CatalogCommand):
     """Applies independent commands in order, from features.SHARED_GROUPS on. Each may be refused
-    alone."""
+    alone.
+
+    A batch with a `batch_id` is applied only once, from features.BATCH_IDS on. An idempotent
+    command needs that too: a grant that is repeated after a lost reply would undo a revocation.
+    """
 
     commands: tuple[CatalogCommand, ...]
+    batch_id: str = ""
 
 
 # ----------------------------------------------------------------------------------------- replies
@@ -252,6 +257,15 @@ class Done(CatalogReply):
 
 
 class BatchApplied(CatalogReply):
+    replies: tuple[CatalogReply, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AppliedBatch:
+    """The row with which the catalog answers the repeats of a recent CommandBatch."""
+
+    number: int
+    batch_id: str
     replies: tuple[CatalogReply, ...]
 
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from cluster import features
+from cluster.controller.commands import AppliedBatch, CatalogReply
 from cluster.controller.model import (
     CONTROLLER_GROUP_ID,
     GONE_MEMBERS_MAX,
@@ -28,6 +29,7 @@ from cluster.controller.table import Table
 from cluster.pages import Pages
 
 _AHEAD_MS_MAX = 3_000
+_APPLIED_BATCHES_MAX = 4_096
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,6 +87,10 @@ class Tables:
         self._operations = self._add(
             Table("operations", Operation, lambda row: row.number, block_rows=64)
         )
+        self._batches = self._add(
+            Table("recent_batches", AppliedBatch, block_rows=64, rows_max=_APPLIED_BATCHES_MAX)
+        )
+        self.applied_batches = self._batches.unique(lambda row: row.batch_id)
         self._gone_by_identity = self._gone.unique(lambda row: (row.node_id, row.incarnation))
         self._operation_by_id = self._operations.unique(lambda row: row.operation_id)
         self.replica_count = 0  # over all groups
@@ -292,6 +298,11 @@ class Tables:
             wall_ms = max(now.wall_ms, wall_ms)
         if (log_time_ms, wall_ms) != (now.log_time_ms, now.wall_ms):
             self._counters.put(replace(now, log_time_ms=log_time_ms, wall_ms=wall_ms))
+
+    def remember_batch(self, batch_id: str, replies: tuple[CatalogReply, ...]) -> None:
+        """Keeps a batch's replies for its repeats. This does not count as a change."""
+        number = max(self._batches.rows, default=0) + 1
+        self._batches.put(AppliedBatch(number=number, batch_id=batch_id, replies=replies))
 
     def take_changes(self) -> Changes | None:
         """Returns the changes since the last call, or None if there were none.

@@ -93,7 +93,7 @@ class RoutingTopology:
                 if current.declared_again(wanted) == current:
                     return None
             _refuse_reserved(wanted.name)
-            return r.PutExchange(exchange=wanted, seen_version=self._catalog.version)
+            return r.PutExchange(exchange=wanted)
 
         # The barrier covers every deletion of an exchange, except an automatic one.
         if not wanted.is_auto_delete and self._barrier.is_current():
@@ -274,12 +274,7 @@ class RoutingTopology:
         keys = (row.queue_key for row in unnumbered if row.queue_key)
         objects = tuple(self._catalog.objects[QUEUE_KIND, key].number for key in keys)
         replaced = tuple(row.number for row in dropped)
-        command = r.AddBindings(
-            bindings=rows,
-            queue_objects=objects,
-            replaced=replaced,
-            seen_version=self._catalog.version,
-        )
+        command = r.AddBindings(bindings=rows, queue_objects=objects, replaced=replaced)
         return command if rows or replaced else None
 
     def _checked_binding(self, row: StoredBinding) -> StoredBinding:

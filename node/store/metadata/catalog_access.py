@@ -15,6 +15,7 @@ from dataclasses import replace
 from operator import attrgetter
 from typing import Protocol
 
+from cluster import features
 from cluster.api import ControllerAccess, ControllerUnavailable
 from cluster.controller import commands as c
 from cluster.controller.model import (
@@ -254,7 +255,7 @@ class CatalogAccess:
                 if self._is_batched(command):
                     reply = await self._propose_in_turn(command, deadline)
                 else:
-                    (reply,) = await self._propose_all([(command, deadline)])
+                    (reply,) = await self._propose_all([(self._applied_once(command), deadline)])
             except ControllerUnavailable as error:
                 raise refused_of(error) from error
             if isinstance(reply, reply_type):
@@ -265,6 +266,12 @@ class CatalogAccess:
             if reply.reason != c.CatalogReason.STALE or deadline.left_s() <= 0:
                 raise self._refused(command, reply)
             # The local catalog now includes the conflicting change, so `make` will see it.
+
+    def _applied_once(self, command: c.CatalogCommand) -> c.CatalogCommand:
+        """Wraps a command, so that a late repeat of it cannot undo a later change."""
+        if self.catalog.counters.machine_version < features.BATCH_IDS:
+            return command
+        return c.CommandBatch(commands=(command,), batch_id=next(self.controller.batch_ids))
 
     def _is_batched(self, command: c.CatalogCommand) -> bool:
         """Returns whether the command is small, and creates or deletes a shared topic or changes

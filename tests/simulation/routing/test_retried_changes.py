@@ -41,26 +41,14 @@ def count_bindings(cluster):
     return count
 
 
-@pytest.mark.parametrize(
-    ("loses_reply", "later"),
-    [(True, [UNBIND]), (True, [DELETE, DECLARE]), (False, [BIND, UNBIND])],
-)
+@pytest.mark.parametrize("later", [[UNBIND], [DELETE, DECLARE]])
 @with_amqp
-async def test_a_late_bind_does_not_restore_a_binding(cluster, *, monkeypatch, loses_reply, later):
+async def test_a_late_bind_does_not_restore_a_binding(cluster, *, monkeypatch, later):
     channel = await prepared(cluster)
-    delayed = DelayedCommand(monkeypatch, r.AddBindings, loses_reply=loses_reply)
+    delayed = DelayedCommand(monkeypatch, r.AddBindings, loses_reply=True)
     await overtake(cluster, delayed, BIND, later)
     assert count_bindings(cluster) == 0
     await channel.call(BIND)
-    assert count_bindings(cluster) == 1
-
-
-@with_amqp
-async def test_a_late_bind_is_not_affected_by_another_unbind(cluster, *, monkeypatch):
-    await prepared(cluster)
-    other = {"queue": "q", "exchange": "x", "routing_key": "other"}
-    delayed = DelayedCommand(monkeypatch, r.AddBindings)
-    await overtake(cluster, delayed, BIND, [m.QueueBind(**other), m.QueueUnbind(**other)])
     assert count_bindings(cluster) == 1
 
 
@@ -81,10 +69,10 @@ async def test_a_late_declaration_does_not_restore_an_exchange(cluster, *, monke
     assert not any(broker.catalog.exchanges for broker in cluster.brokers())
 
 
-@with_amqp(machine_version={1: features.REMOVED_ROUTES - 1})
+@with_amqp(machine_version={1: features.BATCH_IDS - 1})
 async def test_nothing_is_recorded_while_a_node_is_older(cluster):
     channel = await prepared(cluster)
     for method in (BIND, UNBIND, DELETE, DECLARE, BIND):
         await channel.call(method)
     assert count_bindings(cluster) == 1
-    assert not any(broker.catalog.removed_routes for broker in cluster.brokers())
+    assert not any(broker.catalog.applied_batches for broker in cluster.brokers())

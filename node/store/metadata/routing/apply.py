@@ -29,7 +29,6 @@ from node.store.metadata.routing.model import (
     StoredBinding,
     StoredExchange,
 )
-from node.store.metadata.routing.removals import record_removal, reply_if_overtaken
 from node.store.metadata.routing.tables import RoutingTables
 from node.store.metadata.topics.model import is_short_name, is_topic_name, namespace_of
 
@@ -41,7 +40,7 @@ def put_exchange(tables: RoutingTables, command: r.PutExchange) -> CatalogReply:
     if not _is_valid_exchange(new):
         return _INVALID
     if (old := tables.exchange(new.namespace, new.name)) is None:
-        return reply_if_overtaken(tables, [new], command.seen_version) or _add(tables, [new], [])
+        return _add(tables, [new], [])
     if old.difference(new):
         return stale(f"exchange {new.name} has other settings")
     return _change_exchange(tables, old, old.declared_again(new))
@@ -70,9 +69,6 @@ def drop_exchange(tables: RoutingTables, command: r.DropExchange) -> CatalogRepl
         return r.TopologyChanged(count=0)
     if command.if_unused and tables.bindings_from(row.namespace, row.name):
         return stale(f"exchange {row.name} has bindings")
-    outward = tables.bindings_from(row.namespace, row.name).values()
-    inward = tables.bindings_to_exchange(row.namespace, row.name).values()
-    record_removal(tables, [row, *outward, *inward])
     tables.drop(row)
     return r.TopologyChanged(count=1)
 
@@ -84,11 +80,6 @@ def add_bindings(tables: RoutingTables, command: r.AddBindings) -> CatalogReply:
         has_exchanges = _has_exchanges(tables, row, added=())
         if not (has_exchanges and _has_queue(tables, row, command.queue_objects)):
             return stale(f"{row.source} or {row.destination} was deleted")
-    # While a binding that it replaces exists, the command has not been applied before.
-    may_be_repeat = not any(number in tables.bindings for number in command.replaced)
-    missing = _missing(tables, command.bindings) if may_be_repeat else []
-    if reply := reply_if_overtaken(tables, missing, command.seen_version):
-        return reply
     if command.replaced and (refused := _drop_replaced(tables, command)):
         return refused
     return _add(tables, [], _missing(tables, command.bindings))
@@ -106,20 +97,18 @@ def _drop_replaced(tables: RoutingTables, command: r.AddBindings) -> CatalogRefu
         freed_bytes = sum(row.size_bytes for row in rows)
         if refused := _refuse_growth(tables, 0, command.bindings, -freed_bytes):
             return refused
-    record_removal(tables, rows)
     for row in rows:
         tables.drop(row)
     return None
 
 
 def drop_bindings(tables: RoutingTables, command: r.DropBindings) -> CatalogReply:
-    # List them first, because a drop can take further bindings along with an auto-delete exchange.
-    numbers = [number for number in dict.fromkeys(command.numbers) if number in tables.bindings]
-    record_removal(tables, (tables.bindings[number] for number in numbers))
-    for number in numbers:
+    # Count first, because a drop can take further bindings along with an auto-delete exchange.
+    count = sum(number in tables.bindings for number in dict.fromkeys(command.numbers))
+    for number in command.numbers:
         if (row := tables.bindings.get(number)) is not None:
             tables.drop(row)
-    return r.TopologyChanged(count=len(numbers))
+    return r.TopologyChanged(count=count)
 
 
 def import_topology(tables: RoutingTables, command: r.ImportTopology) -> CatalogReply:

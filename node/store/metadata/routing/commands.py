@@ -11,7 +11,6 @@ class PutExchange(CatalogCommand):
     """Creates an exchange, or applies `declared_again` to an equivalent one."""
 
     exchange: StoredExchange
-    seen_version: int = 0  # of the proposer's catalog; see removals.py
 
 
 class SetExchangeArguments(CatalogCommand):
@@ -40,7 +39,6 @@ class AddBindings(CatalogCommand):
     bindings: tuple[StoredBinding, ...]
     queue_objects: tuple[int, ...] = ()
     replaced: tuple[int, ...] = ()
-    seen_version: int = 0  # of the proposer's catalog; see removals.py
 
 
 class DropBindings(CatalogCommand):

@@ -11,7 +11,6 @@ BINDINGS_MAX = 100_000
 BINDINGS_PER_END_MAX = 20_000
 ALL_BINDINGS_BYTES_MAX = 64 << 20
 BINDINGS_PER_COMMAND_MAX = 200
-REMOVALS_KEPT_MAX = 1_024  # rows of RemovedRoutes
 ROUTING_NAME_BYTES_MAX = 255  # of an exchange's name and of a routing key
 ARGUMENT_BYTES_MAX = 4_096
 SNS_TOPIC_BYTES_MAX = 64 << 10  # of the arguments of an exchange that has SNS's attributes
@@ -53,14 +52,6 @@ class RoutingCounters:
 
     next_exchange: int = 1
     next_binding: int = 1
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RemovedRoutes:
-    """Identifies the bindings and exchanges that one command has removed (removals.py)."""
-
-    number: int  # the catalog's version after that command
-    digests: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

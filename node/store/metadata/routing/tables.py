@@ -20,9 +20,7 @@ from node.store.metadata.objects.model import (
 from node.store.metadata.routing.filter_index import FilterIndex
 from node.store.metadata.routing.model import (
     PREDECLARED,
-    REMOVALS_KEPT_MAX,
     BindingIdentity,
-    RemovedRoutes,
     RoutingCounters,
     StoredBinding,
     StoredExchange,
@@ -57,10 +55,6 @@ class RoutingTables(SecurityTables):
         self._add(Table("routing_numbers", RoutingCounters, lambda _: 0, block_rows=1))
         exchanges = self._add(Table("routing_exchanges", StoredExchange, block_rows=64))
         bindings = self._add(Table("routing_bindings", StoredBinding, block_rows=64))
-        removed = Table(
-            "routing_removals", RemovedRoutes, block_rows=16, rows_max=REMOVALS_KEPT_MAX
-        )
-        self.removed_routes: Mapping[int, RemovedRoutes] = self._add(removed).rows
         self.exchanges: Mapping[int, StoredExchange] = exchanges.rows
         self.bindings: Mapping[int, StoredBinding] = bindings.rows
         self.binding_by_identity: Mapping[BindingIdentity, StoredBinding] = bindings.unique(
