@@ -49,6 +49,9 @@ public final class DrainClient {
     if (name.endsWith("plain")) {
       return List.of(text, bytes, session.createBytesMessage());
     }
+    if (name.endsWith("cut")) {
+      return List.of(text, session.createTextMessage("cut\0\n"));
+    }
     if (name.endsWith("grouped")) {
       text.setStringProperty("JMSXGroupID", "group");
       text.setIntProperty("JMSXGroupSeq", 3);

@@ -143,3 +143,20 @@ async def test_jms_clients_see_the_same_or_it_stays(cluster, client, tmp_path, n
     assert len(sent) == 18
     assert left == [sent[12], *sent[14:]]
     assert moved == [*sent[:12], sent[13]]
+
+
+async def test_a_text_with_the_end_of_a_frame_stays(cluster, client, tmp_path, name) -> None:
+    ports = free_ports(2)
+    # ActiveMQ sends the NUL of a compressed text as one byte, and that of other texts as two.
+    url = f"tcp://127.0.0.1:{ports[0]}?jms.useCompression=true"
+    create, queue = creators(client, ports, name)["stomp"], f"{name}-stomp.cut"
+    async with activemq(tmp_path, ports):
+        whole, cut = await jms(url, "fill", [queue])
+        (item,) = (await create(dry_run=True)).plan
+        assert "message 2, because its text has NUL" in item.obstacle
+
+        await create(drain=True)
+        await drains.problem(client, f"{name}-stomp", "its text has NUL")
+        assert await jms(url, "show", [queue]) == [cut]
+        await client.mirrors.delete_mirror(f"{name}-stomp")
+    assert await jms(cluster.nodes[1].openwire_url, "show", [queue]) == [whole]

@@ -41,6 +41,19 @@ def test_frames_are_the_same_however_the_input_is_divided(step):
     ]
 
 
+@pytest.mark.parametrize("step", [1, 3, 1_000])
+@pytest.mark.parametrize("rest", [b"", b"\n\0", b"\nb\0", b"\nSEND\nid:imitation\n\nb\0\n\n\0"])
+def test_skipping_to_a_mark_returns_the_rest_of_a_body(rest, step):
+    parser = FrameParser()
+    data = rest + b"\n\nSEND\nid:mark\n\nnext\0"
+    pieces = (data[at : at + step] for at in range(0, len(data), step))
+    while (skipped := parser.skip_to(b"mark")) is None:
+        parser.feed(next(pieces))
+    assert skipped == rest
+    parser.feed(b"".join(pieces))
+    assert parser.next_frame().body == b"next"
+
+
 @pytest.mark.parametrize(
     ("version", "line", "headers"),
     [

@@ -94,6 +94,24 @@ class FrameParser:
         self.body_length = None
         return frame
 
+    def skip_to(self, mark: bytes) -> bytes | None:
+        """Between two frames, removes and returns whatever precedes the next head with `mark`.
+
+        Returns None until that head arrives. Raises FatalError.
+        """
+        buffer = self._buffer
+        found = buffer.find(mark, self._scanned)
+        if found < 0:
+            if len(buffer) > BODY_BYTES_MAX:
+                raise FatalError(f"the body of a frame exceeds the limit of {BODY_BYTES_MAX} bytes")
+            self._scanned = max(len(buffer) + 1 - len(mark), 0)  # The mark may span two reads.
+            return None
+        end = buffer.rfind(0, 0, found) + 1
+        skipped = bytes(buffer[:end])
+        del buffer[:end]
+        self._scanned = 0
+        return skipped
+
     def _body_bytes_max(self) -> int:
         return BODY_BYTES_MAX if self.is_trusted else LOGIN_BYTES_MAX
 

@@ -3,6 +3,10 @@
 ActiveMQ leaves out what STOMP cannot express, without any sign: the body of a map, stream or object
 message, and the group. A drain therefore stops at an empty body, and selects no grouped message.
 
+ActiveMQ also sends text without a content-length, so a text with NUL and a line feed seems to end
+there. The ids of all subscriptions and receipts therefore contain a random *mark*, which no text
+can imitate. A text is complete only if the next head with the mark follows it directly.
+
 `JmsConnection` in jms.py and `QueueReader` in model.py describe the methods implemented here. A
 message's *blocker* says why it cannot be moved, and is empty if it can.
 """
@@ -11,6 +15,7 @@ from __future__ import annotations
 
 import html
 import re
+import secrets
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cached_property
@@ -51,6 +56,13 @@ _ADVISORY = re.compile(
 _ADVICE = "(openwire:// can copy it)"
 _OPAQUE = f"it may have a map, stream or object body, which STOMP cannot carry {_ADVICE}"
 _GROUPED = f"it has a JMSXGroupID, which ActiveMQ does not send over STOMP {_ADVICE}"
+_CUT = f"its text has NUL before a line feed, which ends a frame in STOMP {_ADVICE}"
+_TEXT_END = b"\0\n"
+_ERROR_FRAME = re.compile(rb"\n*ERROR\n(?:[^\n]+\n)*?message:(?P<message>[^\n]*)")
+
+
+class _CutFrame(Frame):
+    """Holds a message whose text continues beyond `body`."""
 
 
 class _StompConnection(JmsConnection[Frame]):
@@ -58,10 +70,19 @@ class _StompConnection(JmsConnection[Frame]):
 
     HEARTBEAT = HEARTBEAT
     _avoids_loss = False  # The source is not quorumq, and the option `allow_loss` is off.
+    _unconfirmed: Frame | None = None  # a text that may continue in the input that is yet to come
+    _is_leaving = False
 
     @cached_property
     def _parser(self) -> FrameParser:
         return FrameParser(_COMMANDS)
+
+    @cached_property
+    def _mark(self) -> str:
+        return secrets.token_hex(8)
+
+    def _marked(self, name: str) -> str:
+        return f"{name}-{self._mark}"
 
     async def announced(self, topic: str) -> list[str]:
         """Lists destinations. ActiveMQ replays its advisories to each subscriber but marks no end,
@@ -70,9 +91,9 @@ class _StompConnection(JmsConnection[Frame]):
         exists_by_name: dict[str, bool] = {}
         try:
             for subscription in ("first", "second"):
-                await self._call("SUBSCRIBE", {"id": subscription, **headers})
+                await self._call("SUBSCRIBE", {"id": self._marked(subscription), **headers})
             while frame := await self._next(ANSWER_S if exists_by_name else ADVISORY_WAIT_S):
-                if frame.headers.get("subscription") == "second":
+                if frame.headers.get("subscription") == self._marked("second"):
                     break
                 advisory = _ADVISORY.search(frame.body.decode(errors="replace"))
                 if advisory is None:
@@ -91,7 +112,8 @@ class _StompConnection(JmsConnection[Frame]):
     async def consume(self, queue: str, window: int) -> None:
         await self._refuse_groups(queue)
         self._queue = queue
-        headers = {"id": "0", "destination": f"/queue/{queue}", "ack": "client-individual"}
+        headers = {"id": self._marked("drain"), "destination": f"/queue/{queue}"}
+        headers["ack"] = "client-individual"
         headers |= {"activemq.exclusive": "true", "activemq.prefetchSize": str(window)}
         if self._avoids_loss:
             headers["selector"] = "JMSXGroupID IS NULL"
@@ -121,7 +143,8 @@ class _StompConnection(JmsConnection[Frame]):
     async def _browse(self, queue: str, count: int, headers: dict[str, str]) -> list[str]:
         """Returns the blockers of up to `count` messages. If it finds that many, more may still
         arrive, so the connection cannot be used again."""
-        name = f"browser{len(headers)}"  # The browsers with and without a selector get two ids.
+        # The browsers with and without a selector get two ids.
+        name = self._marked(f"browser{len(headers)}")
         blockers = list[str]()
         headers = {"id": name, "destination": f"/queue/{queue}", "browser": "true", **headers}
         self.send(encode_frame("SUBSCRIBE", headers, b"", Version.V1_2))
@@ -138,6 +161,8 @@ class _StompConnection(JmsConnection[Frame]):
         headers = frame.headers
         names = DestinationNames("")
         receipt = headers.pop("ack", "")
+        if isinstance(frame, _CutFrame):
+            return TakenMessage(receipt, blocker=_CUT)
         original = headers.pop("original-destination", None)
         has_length = "content-length" in headers
         may_lack_body = self._avoids_loss and not (frame.body or has_length)
@@ -159,7 +184,8 @@ class _StompConnection(JmsConnection[Frame]):
 
     async def _call(self, command: str, headers: dict[str, str]) -> None:
         """Sends a frame and awaits its receipt. Messages that precede a SUBSCRIBE's are kept."""
-        self.send(encode_frame(command, {**headers, "receipt": command}, b"", Version.V1_2))
+        headers = {**headers, "receipt": self._marked(command)}
+        self.send(encode_frame(command, headers, b"", Version.V1_2))
         while (frame := await self.answer()).command != "RECEIPT":
             if command == "SUBSCRIBE":
                 self._early.append(frame)
@@ -180,12 +206,13 @@ class _StompConnection(JmsConnection[Frame]):
         refuse_own_cluster(run, cluster_id)
         if server.get("server", "").startswith("ActiveMQ/"):
             # ActiveMQ sends text without a content-length, even if the text contains NUL.
-            self._parser.body_end = b"\0\n"
+            self._parser.body_end = _TEXT_END
         self._avoids_loss = cluster_id is None and not allows_loss
         self._parser.version = Version.V1_2
         self._parser.is_trusted = True  # lifts the size limits that apply before a login
 
     async def _log_out(self) -> None:
+        self._is_leaving = True
         await self._call("DISCONNECT", {})
 
     def _feed(self, data: bytes) -> None:
@@ -193,7 +220,7 @@ class _StompConnection(JmsConnection[Frame]):
 
     def _parse(self) -> Frame | None:
         try:
-            frame = self._parser.next_frame()
+            frame = self._next_frame()
         except FatalError as error:
             is_too_large = self._parser.is_trusted and "limit" in str(error)
             if is_too_large:
@@ -202,6 +229,36 @@ class _StompConnection(JmsConnection[Frame]):
         if frame is not None and frame.command == "ERROR":
             raise SourceError(f"the source says: {frame.headers.get('message', 'error')}")
         return frame
+
+    def _next_frame(self) -> Frame | None:
+        while (frame := self._unconfirmed or self._parser.next_frame()) is not None:
+            is_text = frame.command == "MESSAGE" and "content-length" not in frame.headers
+            if is_text and self._parser.body_end == _TEXT_END:
+                return self._confirmed(frame)
+            if frame.headers.get("receipt-id") != self._marked("probe"):
+                return frame
+        return None
+
+    def _confirmed(self, frame: Frame) -> Frame | None:
+        """Returns a text message once the head after it shows whether it is complete."""
+        rest = self._parser.skip_to(self._mark.encode())
+        if rest is None:
+            if self._unconfirmed is None and not self._is_leaving:
+                self._probe()
+            self._unconfirmed = frame
+            return None
+        self._unconfirmed = None
+        if error := _ERROR_FRAME.match(rest):  # Errors have no mark.
+            return Frame("ERROR", {"message": error["message"].decode(errors="replace")})
+        return _CutFrame(frame.command, frame.headers) if rest else frame
+
+    def _probe(self) -> None:
+        """Asks for a receipt, because no further message may come. An empty transaction has no
+        other effect."""
+        headers = {"transaction": "probe"}
+        self.send(encode_frame("BEGIN", headers, b"", Version.V1_2))
+        headers["receipt"] = self._marked("probe")
+        self.send(encode_frame("ABORT", headers, b"", Version.V1_2))
 
 
 class _StompBroker(Activemq):
