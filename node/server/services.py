@@ -476,7 +476,9 @@ class Services:
             router, declarations, views, sources, barrier.spread, unbound
         )
         inspector = TransientInspector(cluster, router, transient)
-        readers = TopicReaders(self._reading, router.load, router.catalog, self._time, tasks)
+        readers = TopicReaders(
+            self._reading, self._offsets, router.load, router.catalog, self._time, tasks
+        )
         streams = StreamViews(cluster, router, readers)
         counter = QueueCounter(cluster, router, dispatchers, streams)
         self._queues = NamedQueues(

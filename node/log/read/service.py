@@ -66,12 +66,14 @@ class ReadService:
         drop: Callable[[], object] | None = None,
         evict: Evict = asyncio.Task.cancel,
         is_forwarded: bool = False,
+        reports_gaps: bool = False,
         heartbeat_s: float = HEARTBEAT_S,
     ) -> AsyncGenerator[wire.ReadResponse]:
         """Raises RequestRefused before anything is sent. Later errors end only their partition.
 
         A stalled reader (see BudgetShare) is ended by `drop`, or without one by `evict`, which
         receives the iterating task. A caller that passes `drop` must call `count_sent` itself.
+        See ReadSession for `reports_gaps`.
         """
         self._refuse_if_full()
         task = asyncio.current_task()
@@ -90,6 +92,7 @@ class ReadService:
                 request=request,
                 limits=limits,
                 is_forwarded=is_forwarded,
+                reports_gaps=reports_gaps or is_forwarded,
                 budget=self.budget,
                 user=user,
                 drop=drop or partial(evict, task),

@@ -153,7 +153,8 @@ class ReadSession:
     """Produces the responses of one Read. Call `responses` only once.
 
     If the Read `is_forwarded` by another node, its offsets are already validated, and partitions
-    without a replica here end with NOT_LEADER. See BudgetShare for `drop`.
+    without a replica here end with NOT_LEADER. If it `reports_gaps`, an empty delivery follows
+    when it passes offsets without a readable record. See BudgetShare for `drop`.
     """
 
     def __init__(
@@ -164,6 +165,7 @@ class ReadSession:
         request: pb.ReadRequest,
         limits: ReceiveLimits,
         is_forwarded: bool,
+        reports_gaps: bool,
         budget: ReadBudget,
         user: str,
         drop: Callable[[], object],
@@ -173,6 +175,7 @@ class ReadSession:
         self._request = request
         self._limits = limits
         self._is_forwarded = is_forwarded
+        self._reports_gaps = reports_gaps
         self._woken = asyncio.Event()
         self._share = BudgetShare(budget, wake=self._woken.set, drop=drop, user=user)
         self._turn_bytes = 0  # of batches
@@ -316,7 +319,10 @@ class ReadSession:
         if first.HasField("error"):
             self._reject_start(cursor, RequestRefused.from_error(first.error))
             return
-        cursor.next_offset = cursor.known_end = first.offset
+        cursor.known_end = first.offset
+        # A gap at the start is reported only if the source passes it.
+        if not (self._reports_gaps and wanted.start.HasField("offset")):
+            cursor.next_offset = first.offset
         if not self._request.follow:
             end = latest.offset
             cursor.until = end if cursor.until is None else min(cursor.until, end)
@@ -507,8 +513,8 @@ class ReadSession:
 
     def _take_local(self, source: LocalSource) -> list[wire.ReadResponse]:
         first = source.cursor.next_offset
-        if self._is_forwarded:
-            responses = self._take_for_relay(source)
+        if self._reports_gaps:
+            responses = self._take_with_gap(source)
         else:
             allowance = self._allowance
             responses = source.take(records_max=allowance.records, bytes_max=allowance.size)
@@ -516,9 +522,9 @@ class ReadSession:
         self._node.router.load.delivered(source, records, has_backlog=source.has_more)
         return responses
 
-    def _take_for_relay(self, source: LocalSource) -> list[wire.ReadResponse]:
-        """Takes the responses for another node, and reports removed records at their end by an
-        empty delivery. That node's reader may be waiting to pass the boundary of a growth."""
+    def _take_with_gap(self, source: LocalSource) -> list[wire.ReadResponse]:
+        """Takes the responses, and reports removed records at their end by an empty delivery. The
+        reader of another node may be waiting to pass the boundary of a growth."""
         cursor = source.cursor
         before = source.cursor.next_offset
         responses = source.take()
@@ -551,9 +557,9 @@ class ReadSession:
         cursor = self._cursors.all[delivery.partition]
         if cursor.has_ended:
             return []
-        if delivery.base_offset == delivery.next_offset:  # see _take_for_relay
+        if delivery.base_offset == delivery.next_offset:  # see _take_with_gap
             cursor.next_offset = max(cursor.next_offset, delivery.next_offset)
-            return [response] if self._is_forwarded else []
+            return [response] if self._reports_gaps else []
         base_offset = delivery.base_offset
         size = len(delivery.batch)
         if self._allowance.records is not None:

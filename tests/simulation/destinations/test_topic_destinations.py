@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+import quorumq
 from node.api.context import RequestContext
 from node.api.destinations.directory import matches
 from node.api.queues.consuming import Disposition
@@ -68,6 +69,66 @@ async def test_a_slow_subscriber_delays_nobody_and_misses_nothing(cluster):
     slow.allow(1_000)
     assert await slow.bodies(100) == bodies
     assert cluster.nodes[1].broker.counters.read_streams_now == 1
+
+
+async def until_trimmed(cluster, name):
+    (group_id,) = cluster.brokers()[0].catalog.topic_by_name(f"default/{name}").group_ids
+
+    def is_trimmed():
+        machine = cluster.leader(group_id).store.machine
+        return machine.first_offset == machine.next_offset
+
+    await cluster.until(is_trimmed, "the trim", within_s=300)
+
+
+@pytest.mark.longer
+@pytest.mark.parametrize("destination", ["topic://a.t", "topic://a.*"])
+@pytest.mark.parametrize("replication_factor", [1, 3])
+@with_destinations(nodes=3)
+async def test_a_subscriber_that_retention_overtakes_is_ended(
+    cluster, *, destination, replication_factor
+):
+    config = {"retention_ms": 20_000, "replication_factor": replication_factor}
+    request = admin.CreateTopicRequest(name="a.t", config=config)
+    await cluster.api().admin.create_topic(request, RequestContext())
+    fast = await cluster.jms().subscribe(destination)
+    slow = [await cluster.jms(n).subscribe(destination, credit=0) for n in cluster.nodes]
+    bodies = [f"{number:020000}" for number in range(60)]
+    for first in range(0, 60, 5):
+        await cluster.jms().send("topic://a.t", *bodies[first : first + 5])
+    assert await fast.bodies(60) == bodies
+    await until_trimmed(cluster, "a.t")
+
+    for consumer in slow:
+        consumer.allow(1_000)
+    await cluster.until(lambda: all(consumer.error for consumer in slow), "the errors")
+    for consumer in slow:
+        assert "before this subscriber received them" in consumer.error.text
+        received = [one.message.body.decode() for one in consumer.received]
+        assert received == bodies[: len(received)]
+    await cluster.jms().send("topic://a.t", "later")
+    assert await fast.bodies(1) == ["later"]
+    assert fast.error is None
+
+
+@pytest.mark.longer
+@with_destinations
+async def test_a_subscriber_outlasts_the_deletion_of_aborted_records(cluster):
+    jms = cluster.jms()
+    consumer = await jms.subscribe("topic://t")
+    servers = [cluster.client_endpoint(1)]
+    async with quorumq.connect(servers, channels=cluster.clients.channel) as client:
+        transaction = await client.transaction().start()
+        transaction.send("t", b"aborted")
+        await transaction.flush()
+        await transaction.abort()
+    await asyncio.sleep(5)
+    deletion = admin.DeleteRecordsRequest(topic="t", before=[{"partition": 0, "offset": 1}])
+    await cluster.api().admin.delete_records(deletion, RequestContext())
+    await until_trimmed(cluster, "t")
+    await jms.send("topic://t", "later")
+    assert await consumer.bodies(1) == ["later"]
+    assert consumer.error is None
 
 
 @pytest.mark.longer

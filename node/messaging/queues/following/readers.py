@@ -19,6 +19,7 @@ from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.timing import RETRY_S, wait_at_most
 from node.base.filters.jms_fields import selector_lookup
 from node.base.filters.selector import Selector
+from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.work.pace import time_slice
 from node.delivery.push.source import (
@@ -31,6 +32,7 @@ from node.delivery.push.source import (
     Receipt,
     SourcedMessage,
 )
+from node.log.read.offsets import Offsets
 from node.log.read.request import MESSAGE_BYTES_MAX
 from node.log.read.service import ReadService
 from node.messaging.queues.following.buffer import CursorBuffer, ReadBatch
@@ -41,6 +43,7 @@ from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.tables import TopicTables
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
+from quorumq.v1.admin_pb2 import OffsetQuery
 from quorumq.v1.records_pb2 import CODEC_ZSTD, Record
 
 # A reader whose cursors are all full waits this long for one of them, and then ends.
@@ -85,6 +88,7 @@ class TopicReaders:
     """
 
     reading: ReadService
+    offsets: Offsets
     load: LoadMeter
     catalog: TopicTables
     time: ClusterTime
@@ -218,7 +222,9 @@ class TopicReaders:
             partition_epoch=topic.partition_epoch,
         )
         # It never waits long enough to count as stalled.
-        responses = self.reading.read(request, BrokerCall(), evict=lambda _task: None)
+        responses = self.reading.read(
+            request, BrokerCall(), evict=lambda _task: None, reports_gaps=True
+        )
         async with aclosing(responses):
             async for response in responses:
                 match response.WhichOneof("event"):
@@ -234,16 +240,38 @@ class TopicReaders:
 
     async def _hand_out(self, reader: TopicReader, delivery: wire.Delivery) -> None:
         """Gives a batch to the reader's cursors, and merges the reader if it has met another."""
-        if all(cursor.is_full for cursor in reader.cursors):
-            reader.has_room.clear()
-            wait_s = _CONTENDED_FULL_WAIT_S if self.reading.is_contended else _FULL_WAIT_S
-            await wait_at_most(wait_s, reader.has_room.wait())
-        self._distribute(reader, delivery)
+        if delivery.base_offset > reader.positions[delivery.partition]:
+            await self._fail_overtaken(reader, delivery.partition)
+        if delivery.base_offset < delivery.next_offset:  # Otherwise it only reports a gap.
+            await self._await_room(reader)
+            self._distribute(reader, delivery)
         reader.advance(delivery.partition, delivery.next_offset)
         if self._reader_at(reader.topic, reader.positions, besides=reader) is not None:
             self._merge(reader)
         self._release_memory()
         await asyncio.sleep(0)  # The cursors deliver before the next batch finds them full.
+
+    async def _fail_overtaken(self, reader: TopicReader, partition: int) -> None:
+        """Ends the cursors that would miss records, if the gap at the reader's position lies before
+        the partition's start. Other gaps, such as aborted records, were never meant for them."""
+        if all(cursor.skips_deleted for cursor in reader.cursors):
+            return
+        topic = self.catalog.topic_by_id(reader.topic.topic_id) or reader.topic
+        query = OffsetQuery(partition=partition, start=pb.StartPosition(earliest=pb.Earliest()))
+        (earliest,) = await self.offsets.resolve(topic, [query], Deadline(HOLD_S))
+        if earliest.offset <= reader.positions[partition]:
+            return
+        text = f"messages of {topic.name} were deleted before this subscriber received them"
+        for cursor in list(reader.cursors):
+            if not cursor.skips_deleted:
+                self.leave(cursor)
+                cursor.fail(RequestRefused("OFFSET_OUT_OF_RANGE", text))
+
+    async def _await_room(self, reader: TopicReader) -> None:
+        if reader.cursors and all(cursor.is_full for cursor in reader.cursors):
+            reader.has_room.clear()
+            wait_s = _CONTENDED_FULL_WAIT_S if self.reading.is_contended else _FULL_WAIT_S
+            await wait_at_most(wait_s, reader.has_room.wait())
 
     def _distribute(self, reader: TopicReader, delivery: wire.Delivery) -> None:
         batch = None
@@ -273,6 +301,7 @@ class TopicCursor(ReadOnlySource):
     """
 
     redelivers = True
+    skips_deleted = False  # Otherwise it fails if records are deleted before it has read them.
 
     def __init__(
         self,

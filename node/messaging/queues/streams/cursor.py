@@ -25,6 +25,8 @@ _STALLED_S = 0.05
 class StreamCursor(TopicCursor):
     """A consumer's position in a stream, beginning at `offset`. Messages do not expire here."""
 
+    skips_deleted = True  # As in RabbitMQ. The consumer sees the offset of each message.
+
     def __init__(
         self,
         views: StreamViews,
@@ -65,7 +67,7 @@ class StreamCursor(TopicCursor):
             await wait_at_most(_STALLED_S, self._has_worked.wait())
             is_active = self._has_worked.is_set() or self._buffer.batches
             is_stalled = not is_active and self._next_offset < end
-            # A Read does not report aborted or deleted records at the end of a partition.
+            # Only aborted or deleted records may remain, for which no work is scheduled.
             if is_stalled and not await self._readers.has_record(self.topic, self._next_offset):
                 return
 
