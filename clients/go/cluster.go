@@ -220,7 +220,13 @@ func (c *cluster) tlsMismatch(strict bool) (mismatch *Error) {
 
 // topic returns the current metadata of a topic.
 func (c *cluster) topic(ctx context.Context, name string) (*pb.TopicMetadata, error) {
-	reply, err := c.admin.GetMetadata(ctx, &pb.GetMetadataRequest{Topics: []string{name}, AcceptGrowth: true})
+	return c.topicMetadata(ctx, name, false)
+}
+
+// topicMetadata is like topic. With confirmPartitions, a node that may have missed added partitions does not answer.
+func (c *cluster) topicMetadata(ctx context.Context, name string, confirmPartitions bool) (*pb.TopicMetadata, error) {
+	request := &pb.GetMetadataRequest{Topics: []string{name}, AcceptGrowth: true, ConfirmPartitions: confirmPartitions}
+	reply, err := c.admin.GetMetadata(ctx, request)
 	if err != nil {
 		return nil, err
 	}

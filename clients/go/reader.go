@@ -52,7 +52,8 @@ func (c *Client) NewReader(ctx context.Context, topic string, options *ReaderOpt
 	}
 	ctx, cancel := withDefaultTimeout(ctx, callTimeout)
 	defer cancel()
-	metadata, err := c.cluster.topic(ctx, topic)
+	// Only a reader that follows would learn later of partitions that the node has missed.
+	metadata, err := c.cluster.topicMetadata(ctx, topic, o.StopAtEnd && len(o.Partitions) == 0)
 	if err != nil {
 		return nil, err
 	}

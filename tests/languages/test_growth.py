@@ -5,7 +5,7 @@ from collections import Counter, defaultdict
 
 import grpc
 
-from quorumq.v1.admin_pb2 import SubscriptionConfig, TopicConfig
+from quorumq.v1.admin_pb2 import GetMetadataRequest, SubscriptionConfig, TopicConfig
 from quorumq.v1.errors_pb2 import REASON_STALE_PARTITIONS
 from quorumq.v1.messaging_pb2 import ProduceStreamResponse
 from tests.languages.interceptor import Abort
@@ -95,3 +95,18 @@ async def test_everything_open_follows_two_additions(intercepted, interceptor):
 
     keyless = await store(named, [{"value": bytes(100)}] * 20)
     assert max(result["partition"] for result in keyless) >= 3
+
+
+async def test_a_read_to_the_end_has_the_partitions_confirmed(intercepted, interceptor):
+    confirmed = []
+
+    def note(data):
+        confirmed.append(GetMetadataRequest.FromString(data).confirm_partitions)
+
+    await intercepted.create_topic(2)
+    interceptor.on_request["GetMetadata"] = note
+    await intercepted.read_all(partitions=[0])
+    await intercepted.open("reader")
+    assert not any(confirmed)
+    await intercepted.read_all()
+    assert any(confirmed)

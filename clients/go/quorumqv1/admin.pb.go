@@ -4013,13 +4013,14 @@ func (x *DescribeConsumerGroupResponse) GetTopics() []*ConsumerGroupTopic {
 }
 
 type GetMetadataRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Topics        []string               `protobuf:"bytes,1,rep,name=topics,proto3" json:"topics,omitempty"`
-	AcceptGrowth  bool                   `protobuf:"varint,2,opt,name=accept_growth,json=acceptGrowth,proto3" json:"accept_growth,omitempty"`
-	ChooseKeyHash bool                   `protobuf:"varint,3,opt,name=choose_key_hash,json=chooseKeyHash,proto3" json:"choose_key_hash,omitempty"`
-	SourceKeyHash KeyHash                `protobuf:"varint,4,opt,name=source_key_hash,json=sourceKeyHash,proto3,enum=quorumq.v1.KeyHash" json:"source_key_hash,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state             protoimpl.MessageState `protogen:"open.v1"`
+	Topics            []string               `protobuf:"bytes,1,rep,name=topics,proto3" json:"topics,omitempty"`
+	AcceptGrowth      bool                   `protobuf:"varint,2,opt,name=accept_growth,json=acceptGrowth,proto3" json:"accept_growth,omitempty"`
+	ChooseKeyHash     bool                   `protobuf:"varint,3,opt,name=choose_key_hash,json=chooseKeyHash,proto3" json:"choose_key_hash,omitempty"`
+	SourceKeyHash     KeyHash                `protobuf:"varint,4,opt,name=source_key_hash,json=sourceKeyHash,proto3,enum=quorumq.v1.KeyHash" json:"source_key_hash,omitempty"`
+	ConfirmPartitions bool                   `protobuf:"varint,5,opt,name=confirm_partitions,json=confirmPartitions,proto3" json:"confirm_partitions,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *GetMetadataRequest) Reset() {
@@ -4078,6 +4079,13 @@ func (x *GetMetadataRequest) GetSourceKeyHash() KeyHash {
 		return x.SourceKeyHash
 	}
 	return KeyHash_KEY_HASH_UNSPECIFIED
+}
+
+func (x *GetMetadataRequest) GetConfirmPartitions() bool {
+	if x != nil {
+		return x.ConfirmPartitions
+	}
+	return false
 }
 
 type NodeEndpoint struct {
@@ -13087,12 +13095,13 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x1dDescribeConsumerGroupResponse\x123\n" +
 	"\x05group\x18\x01 \x01(\v2\x1d.quorumq.v1.ConsumerGroupInfoR\x05group\x129\n" +
 	"\amembers\x18\x02 \x03(\v2\x1f.quorumq.v1.ConsumerGroupMemberR\amembers\x126\n" +
-	"\x06topics\x18\x03 \x03(\v2\x1e.quorumq.v1.ConsumerGroupTopicR\x06topics\"\xb6\x01\n" +
+	"\x06topics\x18\x03 \x03(\v2\x1e.quorumq.v1.ConsumerGroupTopicR\x06topics\"\xe5\x01\n" +
 	"\x12GetMetadataRequest\x12\x16\n" +
 	"\x06topics\x18\x01 \x03(\tR\x06topics\x12#\n" +
 	"\raccept_growth\x18\x02 \x01(\bR\facceptGrowth\x12&\n" +
 	"\x0fchoose_key_hash\x18\x03 \x01(\bR\rchooseKeyHash\x12;\n" +
-	"\x0fsource_key_hash\x18\x04 \x01(\x0e2\x13.quorumq.v1.KeyHashR\rsourceKeyHash\"d\n" +
+	"\x0fsource_key_hash\x18\x04 \x01(\x0e2\x13.quorumq.v1.KeyHashR\rsourceKeyHash\x12-\n" +
+	"\x12confirm_partitions\x18\x05 \x01(\bR\x11confirmPartitions\"d\n" +
 	"\fNodeEndpoint\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12'\n" +
 	"\x0fclient_endpoint\x18\x02 \x01(\tR\x0eclientEndpoint\x12\x12\n" +

@@ -406,13 +406,17 @@ class Connection:
             return error.retry_after_ms / 1000
         return backoff_s(failures, self.rng)
 
-    async def topic(self, name: str, *, timeout_s: float) -> TopicRoute:
+    async def topic(
+        self, name: str, *, timeout_s: float, confirm_partitions: bool = False
+    ) -> TopicRoute:
         """The topic as it is now: a producer or reader that begins must not be sent to one that was
         deleted since. Those of the same topic share what is learned. Raises TopicNotFound."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
         while True:
-            topic = await self._topic_metadata(name, timeout_s=deadline - loop.time())
+            topic = await self._topic_metadata(
+                name, timeout_s=deadline - loop.time(), confirm_partitions=confirm_partitions
+            )
             if not topic.HasField("error"):
                 break
             # A node may not yet know of a topic that was made a moment ago through another one.
@@ -478,11 +482,13 @@ class Connection:
             await node.close()
 
     async def metadata(
-        self, topics: Sequence[str], *, timeout_s: float
+        self, topics: Sequence[str], *, timeout_s: float, confirm_partitions: bool = False
     ) -> admin_pb2.GetMetadataResponse:
         response = await self.call(
             methods.GET_METADATA,
-            admin_pb2.GetMetadataRequest(topics=topics, accept_growth=True),
+            admin_pb2.GetMetadataRequest(
+                topics=topics, accept_growth=True, confirm_partitions=confirm_partitions
+            ),
             timeout_s=timeout_s,
             attempt_s=METADATA_TIMEOUT_S,
         )
@@ -515,8 +521,12 @@ class Connection:
         await node.close()
         self._forgotten.remove(node)
 
-    async def _topic_metadata(self, name: str, *, timeout_s: float) -> admin_pb2.TopicMetadata:
-        response = await self.metadata([name], timeout_s=timeout_s)
+    async def _topic_metadata(
+        self, name: str, *, timeout_s: float, confirm_partitions: bool = False
+    ) -> admin_pb2.TopicMetadata:
+        response = await self.metadata(
+            [name], timeout_s=timeout_s, confirm_partitions=confirm_partitions
+        )
         if len(response.topics) != 1:
             raise Unavailable(f"asked for topic {name}, got {len(response.topics)} topics")
         return response.topics[0]

@@ -303,7 +303,11 @@ class Reader:
             raise self._connection.inherited or Closed(f"the reader of {self.topic} is closed")
 
     async def _begin(self) -> None:
-        route = await self._connection.topic(self.topic, timeout_s=self._timeout_s)
+        # Only a reader that follows would learn later of partitions that the node has missed.
+        confirm_partitions = self._wanted is None and not self._follow
+        route = await self._connection.topic(
+            self.topic, timeout_s=self._timeout_s, confirm_partitions=confirm_partitions
+        )
         wanted = list(range(route.partition_count)) if self._wanted is None else self._wanted
         layout = PartitionsAdded()
         if self._wanted is None:

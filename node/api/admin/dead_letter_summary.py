@@ -54,6 +54,7 @@ class DeadLetterSummaries:
         """Returns the groups of one page of the topic."""
         deadline = Deadline.of(call)
         topic = await self._access.topic(request.dead_letter_topic, None, deadline)
+        topic = await self._router.with_all_partitions(topic)
         if request.kept_by:
             await require_kept_letters(self._router, self._access, topic, request.kept_by, deadline)
         tally = _Tally()

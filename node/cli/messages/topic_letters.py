@@ -63,7 +63,9 @@ async def _token_after(client: Client, topic: str, partition: int) -> str:
     # This module is slow to import, and most listings do not need it.
     from node.delivery.subscriptions.partition_pages import encode_page_token
 
-    (described,) = (await client.admin.metadata(topic)).topics
+    described = await client.admin._connection.topic(
+        topic, timeout_s=client.admin._timeout_s, confirm_partitions=True
+    )
     return encode_page_token(partition + 1, 0) if partition + 1 < described.partition_count else ""
 
 

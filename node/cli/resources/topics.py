@@ -402,7 +402,9 @@ def purge(name: str, partition: int | None, before: int | None, yes: bool) -> No
         raise click.UsageError("--before needs --partition: each partition has offsets of its own")
 
     async def up_to_now(client: Client) -> pb.DeleteRecordsRequest:
-        topic = await client.admin._connection.topic(name, timeout_s=client.admin._timeout_s)
+        topic = await client.admin._connection.topic(
+            name, timeout_s=client.admin._timeout_s, confirm_partitions=partition is None
+        )
         request = pb.DeleteRecordsRequest(topic=name, topic_id=topic.topic_id)
         if before is not None:
             request.before.add(partition=partition, offset=before)

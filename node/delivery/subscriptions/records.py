@@ -58,6 +58,8 @@ class AdminRecords:
             raise bad_request("filter", str(error)) from None
         topic, subscription = await queue_subscription(self._access, request, deadline)
         named = [request.partition] if request.HasField("partition") else []
+        if not named:
+            topic = await self._router.with_all_partitions(topic)
 
         async def ask(partition: int, offset: int, size: int) -> pb.BrowseRecordsResponse:
             part = pb.BrowseRecordsRequest()

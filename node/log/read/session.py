@@ -274,7 +274,7 @@ class ReadSession:
 
     async def _with_added(self, wanted: Sequence[pb.ReadPartition]) -> list[pb.ReadPartition]:
         """Adds the partitions that this node's catalog did not have yet."""
-        self._topic = await self._node.router.latest(self._topic)
+        self._topic = await self._node.router.with_all_partitions(self._topic)
         added = range(len(wanted), self._topic.partitions)
         return [*wanted, *(pb.ReadPartition(partition=n, start=wanted[0].start) for n in added)]
 

@@ -251,7 +251,8 @@ async def _read(api: BrokerApi, exchange: Exchange) -> JsonReply:
 
 
 async def _all_partitions(api: BrokerApi, topic: str, context: RequestContext) -> list[int]:
-    metadata = await api.admin.get_metadata(admin_pb2.GetMetadataRequest(topics=[topic]), context)
+    request = admin_pb2.GetMetadataRequest(topics=[topic], confirm_partitions=True)
+    metadata = await api.admin.get_metadata(request, context)
     if metadata.topics[0].HasField("error"):
         raise RequestRefused.from_error(metadata.topics[0].error)
     return list(range(metadata.topics[0].partition_count))

@@ -51,6 +51,7 @@ from node.store.metadata.workers import worker_of
 from node.store.replica.local import LocalReplica, LocalReplicas
 from node.store.replica.repair import repair_replica
 from node.v1 import forward_pb2 as wire
+from node.v1.growth_pb2 import FenceEpochRequest, FenceEpochResponse
 from quorumq.channel import Kind, WireMessage, method
 from quorumq.v1 import errors_pb2 as pb
 
@@ -94,6 +95,7 @@ class PartitionRouter:
         self.failovers = Failovers(cluster, self._leaderships)
         self._epoch_waits = EpochWaits(catalog)
         self.runner = OperationRunner(cluster, catalog, replicas, self.instances, self.led_here)
+        self._fence_epoch = self.offer("partition.fence_epoch", self._fence_epoch_here)
         # Services reach these methods through the router.
         self.is_deleted = catalog.is_group_deleted
         self.led = replicas.led
@@ -136,6 +138,36 @@ class PartitionRouter:
         with suppress(RequestRefused):
             await self._refresh(Deadline(_REFRESH_TIMEOUT_S), topic.name)
         return self.catalog.topic(topic.number) or topic
+
+    async def with_all_partitions(self, topic: Topic) -> Topic:
+        """Returns the topic with every partition that was added before this call. Raises
+        RequestRefused NO_LEADER if neither the controller nor a partition confirms that."""
+        try:
+            await self._refresh(Deadline(_REFRESH_TIMEOUT_S), topic.name)
+        except RequestRefused:
+            topic = self.catalog.topic(topic.number) or topic
+            if not await self._has_not_grown(topic):
+                text = f"{topic.name} may have more partitions, and the controller does not answer"
+                raise RequestRefused("NO_LEADER", text) from None
+        return self.catalog.topic(topic.number) or topic
+
+    async def _has_not_grown(self, topic: Topic) -> bool:
+        """A growth fences every partition before it adds any, so one leader can rule it out."""
+        if self.catalog.is_passive(topic.number):
+            return False  # A copy gets its partitions and its fences in any order.
+        group_id = next(filter(self.reaches_leader, topic.group_ids), topic.group_ids[0])
+        deadline = Deadline(_REFRESH_TIMEOUT_S)
+        try:
+            fence = await self.ask(group_id, self._fence_epoch, FenceEpochRequest(), deadline)
+        except RequestRefused:
+            return False
+        return fence.partition_epoch <= topic.partition_epoch
+
+    async def _fence_epoch_here(
+        self, local: LocalReplica, _request: FenceEpochRequest
+    ) -> FenceEpochResponse:
+        await local.group.read_index()
+        return FenceEpochResponse(partition_epoch=local.store.machine.fence.epoch)
 
     async def next_epoch(self, topic: Topic, deadline: Deadline | None = None) -> Topic:
         """Returns the topic once it has a newer slot map. Raises RequestRefused TOPIC_NOT_FOUND

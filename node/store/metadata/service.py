@@ -36,7 +36,9 @@ class MetadataService:
             raise bad_request("topics", f"{len(request.topics)} names, {TOPICS_MAX} at most")
         if request.choose_key_hash and len(request.topics) != 1:
             raise bad_request("choose_key_hash", "needs exactly one topic")
-        if request.topics and not self._router.is_catalog_current:
+        if request.confirm_partitions:
+            await self._confirm_partitions(request, Deadline.of(call))
+        elif request.topics and not self._router.is_catalog_current:
             await self._access.fresh(Deadline.of(call))
         rows: dict[str, pb.TopicMetadata | None] = {}
         for name in dict.fromkeys(request.topics):  # without duplicates
@@ -64,6 +66,18 @@ class MetadataService:
             topics=[row for name in request.topics if (row := rows[name]) is not None],
             controller=self._router.leader(CONTROLLER_GROUP_ID),
         )
+
+    async def _confirm_partitions(self, request: pb.GetMetadataRequest, deadline: Deadline) -> None:
+        """Fails the whole call rather than the topic's row, so that a client tries another node."""
+        if len(request.topics) != 1:
+            raise bad_request("confirm_partitions", "needs exactly one topic")
+        try:
+            topic = await self._router.topic(request.topics[0], None, deadline)
+        except RequestRefused as refused:
+            if refused.error.retriable:
+                raise
+            return  # The row reports an invalid or unknown name.
+        await self._router.with_all_partitions(topic)
 
     def _lookup(self, name: str) -> pb.TopicMetadata | None:
         """Describes a topic, or returns None if the local catalog lacks it."""

@@ -45,7 +45,8 @@ export class Reader implements AsyncIterable<ReceivedRecord>, AsyncDisposable {
     const { start = "earliest", follow = true } = options;
     const bytesMax = maxMessageBytes(options.maxMessageBytes);
     if (options.partitions?.length === 0) throw new RangeError("partitions must not be empty");
-    const route = await cluster.route(topic, options);
+    // Only a reader that follows would learn later of partitions that the node has missed.
+    const route = await cluster.route(topic, options, !follow && !options.partitions);
     const partitions = options.partitions ?? [...Array(route.metadata.partitionCount).keys()];
     const byPartition = start instanceof Map ? (start as ReadonlyMap<number, Start>) : undefined;
     for (const partition of [...partitions, ...(byPartition?.keys() ?? [])]) route.checkPartition(partition);

@@ -124,9 +124,9 @@ export class Cluster implements NodeContext {
     await this.retry((node, timeoutMs) => this.#metadata(node, [], timeoutMs, options.signal), options);
   }
 
-  /** Looks up a topic. */
-  async route(topic: string, options: CallOptions): Promise<Route> {
-    return new Route(topic, await this.#topicMetadata(topic, options));
+  /** Looks up a topic. With `confirmPartitions`, a node that may have missed added partitions refuses. */
+  async route(topic: string, options: CallOptions, confirmPartitions = false): Promise<Route> {
+    return new Route(topic, await this.#topicMetadata(topic, options, confirmPartitions));
   }
 
   /** Updates a route in the background. The requests that depend on it report any failure. */
@@ -191,9 +191,9 @@ export class Cluster implements NodeContext {
     return !causes.includes(undefined) && (isLastAttempt || isHopeless) ? mismatches[0] : undefined;
   }
 
-  #topicMetadata(topic: string, options: CallOptions): Promise<TopicMetadata> {
+  #topicMetadata(topic: string, options: CallOptions, confirmPartitions = false): Promise<TopicMetadata> {
     return this.retry(async (node, timeoutMs) => {
-      const [metadata] = (await this.#metadata(node, [topic], timeoutMs, options.signal)).topics;
+      const [metadata] = (await this.#metadata(node, [topic], timeoutMs, options.signal, confirmPartitions)).topics;
       if (!metadata) throw failure("INTERNAL", `${node.endpoint} sent no metadata of ${topic}`);
       if (!metadata.error) return metadata;
       const isNew = now() < (this.#createdAt.get(topic) ?? -Infinity) + NEW_TOPIC_KNOWN_WITHIN_MS;
@@ -201,8 +201,14 @@ export class Cluster implements NodeContext {
     }, options);
   }
 
-  async #metadata(node: Node, topics: string[], timeoutMs: number, signal?: AbortSignal): Promise<GetMetadataResponse> {
-    const request = { topics, acceptGrowth: true };
+  async #metadata(
+    node: Node,
+    topics: string[],
+    timeoutMs: number,
+    signal?: AbortSignal,
+    confirmPartitions = false,
+  ): Promise<GetMetadataResponse> {
+    const request = { topics, acceptGrowth: true, confirmPartitions };
     const response = await node.unary(AdminService.method.getMetadata, request, timeoutMs, signal);
     node.checkCluster(response);
     const listed = response.nodes.map((listed) => listed.clientEndpoint).filter(Boolean);

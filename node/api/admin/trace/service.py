@@ -44,6 +44,8 @@ class AdminTraces:
             await self._access.known_subscription(topic, request.subscription, None, deadline)
         if request.HasField("partition"):
             self._router.group_id(topic, request.partition)  # raises if there is no such partition
+        elif not request.HasField("offset"):
+            topic = await self._router.with_all_partitions(topic)
         response = pb.TraceRecordResponse()
         positions = [(request.partition, request.offset)]
         if not request.HasField("offset"):

@@ -69,8 +69,17 @@ final class Cluster {
 
   /** Returns a request whose response has the metadata of one existing topic. */
   Request<GetMetadataRequest, GetMetadataResponse> metadata(String topic) {
+    return metadata(topic, false);
+  }
+
+  /** With {@code confirmPartitions}, a node that may have missed added partitions refuses. */
+  Request<GetMetadataRequest, GetMetadataResponse> metadata(
+      String topic, boolean confirmPartitions) {
     return metadata(
-        GetMetadataRequest.newBuilder().addTopics(topic).setAcceptGrowth(true),
+        GetMetadataRequest.newBuilder()
+            .addTopics(topic)
+            .setAcceptGrowth(true)
+            .setConfirmPartitions(confirmPartitions),
         response -> response.getTopicsList().stream().map(found -> topicError(topic, found)));
   }
 

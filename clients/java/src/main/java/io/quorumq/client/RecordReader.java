@@ -239,7 +239,8 @@ public final class RecordReader implements AutoCloseable, Iterable<StoredRecord>
 
     /** Opens the reader. When this returns, its start and its end, if it has one, are fixed. */
     public RecordReader open() {
-      Topic found = Topic.open(cluster, topic);
+      // Only a reader that follows would learn later of partitions that the node has missed.
+      Topic found = Topic.open(cluster, topic, !follow && partitions == null);
       List<Integer> wanted =
           partitions != null ? partitions : IntStream.range(0, found.partitions()).boxed().toList();
       wanted.forEach(found::checkPartition);

@@ -34,7 +34,11 @@ final class Topic {
   }
 
   static Topic open(Cluster cluster, String name) {
-    return new Topic(cluster, name, cluster.metadata(name).await().getTopics(0));
+    return open(cluster, name, false);
+  }
+
+  static Topic open(Cluster cluster, String name, boolean confirmPartitions) {
+    return new Topic(cluster, name, cluster.metadata(name, confirmPartitions).await().getTopics(0));
   }
 
   TopicMetadata metadata() {
