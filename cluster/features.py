@@ -123,6 +123,7 @@ UNSEEN_RECORDS: Final = 30  # A queue that counts every delivery can have suspec
 RECORD_MOVES: Final = 30  # A redrive can take a queue's waiting records, and replace a body.
 KEPT_LETTERS: Final = 30  # A queue keeps the dead letters that have nowhere to go.
 KEY_HASHES: Final = 30  # A topic names the hash of its keys, and a change raises its epoch.
+GROUPED_LETTERS: Final = 30  # A routed dead letter without a key goes to its group's partition.
 LINKED_REQUEUES: Final = 30  # Leaders take requeues on a link, and count the leases on their way.
 DELIVERY_CONTROLS: Final = 30  # A queue can be paused, and its deliveries limited to a rate.
 PROTECTION: Final = 30  # The catalog refuses to delete a protected topic or subscription.

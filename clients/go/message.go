@@ -15,7 +15,8 @@ const year = 365 * 24 * time.Hour
 
 // A Message is a record to be sent. All its fields are optional.
 type Message struct {
-	// Key chooses the partition. Nil means no key; an empty key is a key like any other.
+	// Key chooses the partition. Nil means no key; an empty key is a key like any other. Without one, the header
+	// JMSXGroupID chooses it.
 	Key []byte
 	// Value is the body. Nil means null, which differs from empty.
 	Value []byte
@@ -65,7 +66,19 @@ func kafkaPartition(key []byte, partitions int) int {
 	return int((hash^hash>>15)&0x7fffffff) % partitions
 }
 
-// partitionIn returns the partition of a key or dedup id, whose CRC-32 is hash, by the topic's key_hash setting.
+const groupHeader = "JMSXGroupID"
+
+// group returns the message group, or nil if there is none.
+func (m *Message) group() []byte {
+	for i := range m.Headers {
+		if h := &m.Headers[i]; h.Name == groupHeader && h.Value != nil {
+			return h.Value
+		}
+	}
+	return nil
+}
+
+// partitionIn returns the partition of a key, group or dedup id, whose CRC-32 is hash, by the topic's key_hash setting.
 func partitionIn(topic *pb.TopicMetadata, key []byte, hash uint32) int {
 	switch topic.KeyHash {
 	case pb.KeyHash_KEY_HASH_MURMUR2:
@@ -93,12 +106,12 @@ type encodedRecord struct {
 	size        int    // The size of the serialized record.
 	keyHash     uint32
 	isScheduled bool // It has a priority, a delay or an expiry.
-	isPinned    bool // Its partition overrides the hash of its key or dedup id.
+	isPinned    bool // Its partition overrides the hash of its key, message group or dedup id.
 }
 
 func (m *Message) encode() (r encodedRecord, err error) {
 	r = encodedRecord{key: m.Key, value: m.Value, keyHash: crc32.ChecksumIEEE(m.Key)}
-	r.isPinned = m.Partition != nil && (m.Key != nil || m.DedupID != "")
+	r.isPinned = m.Partition != nil && (m.Key != nil || m.DedupID != "" || len(m.Headers) > 0)
 	r.isScheduled = m.Priority != 0 || m.Delay != 0 || m.TTL != 0 || !m.DeliverAt.IsZero() || !m.ExpiresAt.IsZero()
 	if r.isScheduled || len(m.Headers) > 0 || !m.Timestamp.IsZero() || m.DedupID != "" || m.Subject != "" {
 		r.rest, err = m.encodeRest()

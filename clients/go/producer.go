@@ -246,6 +246,9 @@ func (p *Producer) route(m *Message, r *encodedRecord) (*sendQueue, *Error) {
 		partition, r.isPinned = kafkaPartition(m.Key, len(p.queues)), true
 	case m.Key != nil:
 		partition = partitionIn(p.routing, m.Key, r.keyHash)
+	case m.group() != nil:
+		group := m.group()
+		partition = partitionIn(p.routing, group, crc32.ChecksumIEEE(group))
 	case m.DedupID != "":
 		id := []byte(m.DedupID)
 		partition = partitionIn(p.routing, id, crc32.ChecksumIEEE(id))

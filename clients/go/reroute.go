@@ -74,7 +74,7 @@ func (p *Producer) redistribute(b *batch, source *sendQueue) {
 	p.buffer.replace(b)
 }
 
-// routingKey returns a serialized record's key, or else its dedup id.
+// routingKey returns a serialized record's key, or else its message group, or else its dedup id.
 func routingKey(serialized []byte) (key []byte, ok bool) {
 	var record pb.Record
 	if proto.Unmarshal(serialized, &record) != nil {
@@ -82,6 +82,11 @@ func routingKey(serialized []byte) (key []byte, ok bool) {
 	}
 	if record.Key != nil {
 		return record.Key, true
+	}
+	for _, h := range record.Headers {
+		if h.Name == groupHeader && h.Value != nil {
+			return h.Value, true
+		}
 	}
 	return []byte(record.DedupId), record.DedupId != ""
 }

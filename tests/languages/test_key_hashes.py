@@ -23,3 +23,26 @@ async def test_a_producer_obeys_the_key_hash_and_follows_a_change(libraries, obs
         assert await partitions() == [crc32(key) % 3 for key in KEYS]
 
     await in_parallel(libraries, scenario)
+
+
+async def test_a_record_without_a_key_goes_by_its_message_group(libraries, observer):
+    def member_of(group, **fields):
+        header = {"name": "JMSXGroupID", "type": "string", "value": group.decode()}
+        return {"value": b"", "headers": [header], **fields}
+
+    async def scenario(library):
+        async def partitions(records):
+            return [result["partition"] for result in await store(producer, records)]
+
+        await library.create_topic(2, key_hash="KEY_HASH_CRC32")
+        producer = await library.open("producer")
+        for count in (2, 3):  # After the growth, the producer routes its batches again.
+            await observer.admin.alter_topic(library.topic, partitions=count)
+            records = [member_of(group) for group in KEYS]
+            records += [member_of(group, dedup_id=f"{count} {group}") for group in KEYS]
+            records += [member_of(group, partition=1) for group in KEYS]
+            records += [member_of(b"other", key=key) for key in KEYS]
+            hashed = [crc32(key) % count for key in KEYS]
+            assert await partitions(records) == [*hashed, *hashed, *[1] * len(KEYS), *hashed]
+
+    await in_parallel(libraries, scenario)

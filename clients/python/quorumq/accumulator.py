@@ -18,8 +18,9 @@ from quorumq.connection import Connection, TopicRoute
 from quorumq.delivery import Delivery
 from quorumq.errors import FeatureNotEnabled, PartitionNotFound, RecordTooLarge
 from quorumq.opening import OpenedProducer
-from quorumq.partitioner import KAFKA_PARTITIONERS, kafka_partition_of, partition_of
+from quorumq.partitioner import KAFKA_PARTITIONERS, hashed_bytes, kafka_partition_of, partition_of
 from quorumq.records import RecordOptions
+from quorumq.v1.records_pb2 import Record
 from quorumq.wire import record_size
 
 SCHEDULING_LEVEL = 2  # the least feature_level of a topic that takes more options than a subject
@@ -94,7 +95,7 @@ class Accumulator:
         self.uses_slot_map = self._key_partitioner is None
 
     def partition_of(self, hashed: bytes, *, is_key: bool = True) -> int:
-        """Returns the partition of a key or a dedup id."""
+        """Returns the partition of a key, or else of a message group or a dedup id."""
         partitioner = self._key_partitioner if is_key else self._partitioner
         if partitioner is None:
             return partition_of(hashed, self.slot_map)
@@ -158,6 +159,13 @@ class Accumulator:
             )
             self._delivery.add_queue(queue)
         return queue
+
+    def queue_by_group(self, record: Record) -> PartitionQueue:
+        """Returns the queue for a record without a key, which need not have a message group."""
+        if (hashed := hashed_bytes(record)) is None:
+            sticky = self.sticky
+            return (sticky if sticky and sticky.is_open else self.next_sticky()).queue
+        return self._queue_by_hash(bool(record.dedup_id), hashed, False)
 
     def begin(self, queue: PartitionQueue) -> Batch:
         """A new open batch; the queue must have none."""

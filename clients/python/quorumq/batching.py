@@ -24,6 +24,7 @@ from quorumq.errors import (
     QuorumqError,
     from_message,
 )
+from quorumq.partitioner import hashed_bytes
 from quorumq.records import RecordMetadata, decompressed, zstd_compressed
 from quorumq.v1 import messaging_pb2, records_pb2
 
@@ -165,13 +166,13 @@ class Batch:
     def reroute(
         self, queue_of: Callable[[bytes, bool], PartitionQueue], *, compress: bool
     ) -> list[Batch]:
-        """Like `cut`, but with one piece for each queue that the records' keys or dedup ids now
-        select. Records with neither, or with an explicit partition, stay in this batch's queue."""
+        """Like `cut`, but with one piece for each queue that the records' `hashed_bytes` now
+        select. Records without any, or with an explicit partition, stay in this batch's queue."""
         pieces: dict[PartitionQueue, Batch] = {}
         for index, record in enumerate(self._records()):
             has_key, queue = record.HasField("key"), self.queue
-            if (has_key or record.dedup_id) and index not in self.pinned:
-                queue = queue_of(record.key if has_key else record.dedup_id.encode(), has_key)
+            if index not in self.pinned and (hashed := hashed_bytes(record)) is not None:
+                queue = queue_of(hashed, has_key)
             if queue not in pieces:
                 pieces[queue] = Batch(queue, self.created_at)
             self._move_next(wire.framed_record(record.SerializeToString()), pieces[queue])

@@ -7,8 +7,21 @@ import zlib
 from collections.abc import Callable, Sequence
 
 from quorumq.v1.admin_pb2 import KEY_HASH_CRC32, KEY_HASH_MURMUR2
+from quorumq.v1.records_pb2 import Record
 
+GROUP_HEADER_BYTES = b"JMSXGroupID"
+_GROUP_HEADER = GROUP_HEADER_BYTES.decode()
 _MURMUR_SEED, _MURMUR_FACTOR, _MASK = 0x9747B28C, 0x5BD1E995, 0xFFFFFFFF
+
+
+def hashed_bytes(record: Record) -> bytes | None:
+    """Returns what chooses the record's partition: its key, its message group or its dedup id."""
+    if record.HasField("key"):
+        return record.key
+    for header in record.headers:
+        if header.name == _GROUP_HEADER and header.HasField("value"):
+            return header.value
+    return record.dedup_id.encode() or None
 
 
 def partition_of(key: bytes, slot_map: Sequence[int]) -> int:

@@ -36,6 +36,7 @@ from quorumq.errors import (
     TopicReplaced,
 )
 from quorumq.opening import OpenedPartition, OpenedProducer, Renewal, open_identity
+from quorumq.partitioner import GROUP_HEADER_BYTES
 from quorumq.records import (
     Headers,
     RecordMetadata,
@@ -394,8 +395,9 @@ class Producer:
                 topic, None deletes the key.
             key: Records with the same key go to the same partition, and so stay in order.
             headers: A mapping, or a sequence of (name, value) pairs; see `Header`.
-            partition: The partition to use. By default the key decides, or else `dedup_id`. Records
-                with neither are spread over the partitions batch by batch.
+            partition: The partition to use. By default the key decides, or else the header
+                `JMSXGroupID`, or else `dedup_id`. Other records are spread over the partitions
+                batch by batch.
             timestamp_ms: The creation time. The default is the time at which the record is stored.
             dedup_id: An id of 1 to 200 bytes. A partition stores each id once within the topic's
                 deduplication window, whichever producer sends it. Such records are not ordered with
@@ -556,8 +558,11 @@ class Producer:
             raise
         if options is not None:
             to.check_options(options)
+        framed = framed_record(record.SerializeToString())
         is_sticky = False
-        if dedup_id is not None:
+        if key is None and partition is None and GROUP_HEADER_BYTES in framed:  # a cheap test
+            queue = to.queue_by_group(record)
+        elif dedup_id is not None:
             queue = to.queue_by_id(partition, key, dedup_id)
         elif partition is not None:
             queue = to.queue(partition)
@@ -567,7 +572,6 @@ class Producer:
             is_sticky = True
             sticky = to.sticky
             queue = (sticky if sticky and sticky.is_open else to.next_sticky()).queue
-        framed = framed_record(record.SerializeToString())
         size = max(len(framed), RECORD_BYTES_MIN)
         batch = queue.open or to.begin(queue)
         if (
@@ -578,7 +582,7 @@ class Producer:
             batch = to.next_batch(batch, size, is_sticky=is_sticky)
         if dedup_id is not None:
             batch.features |= 1 << records_pb2.FEATURE_DEDUP_ID
-        if partition is not None and (key is not None or dedup_id is not None):
+        if partition is not None and (key is not None or dedup_id is not None or headers):
             batch.pinned.add(batch.count)
         batch.parts.append(framed)
         if key is not None:

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from google.protobuf.message import DecodeError
 
 from node.base.records.compression import take_record_list
+from node.base.records.groups import GROUP_HEADER_BYTES, named_group
 from node.base.records.ingest import BYTES_LIMIT, BatchRefused, check_layout, parse, refuse_unknown
 from node.base.records.wire_fields import JOINED_BYTES_MIN, field_head
 from node.base.work.steps import Steps
@@ -68,14 +69,16 @@ def split_by_partition(
     batch: bytes | memoryview,
     *,
     partition_of: Callable[[bytes], int],
+    partition_of_group: Callable[[bytes], int] | None = None,
     keyless_partition: int,
     uncompressed_bytes_max: int,
 ) -> Steps[list[PartitionShare]]:
     """Assigns the records of a request that names no partition.
 
-    A record goes by its key, or else by its dedup id, or else to `keyless_partition`. The shares
-    are sorted by partition, and each keeps the order of the request. Raises BatchRefused if the
-    batch is malformed or has more than SPLIT_RECORDS_MAX records.
+    A record goes by its key, its message group or its dedup id, whichever it has first, or else to
+    `keyless_partition`. Groups are hashed like keys, unless `partition_of_group` is given. The
+    shares are sorted by partition, and each keeps the order of the request. Raises BatchRefused if
+    the batch is malformed or has more than SPLIT_RECORDS_MAX records.
     """
     opened = parse(wire.OpaqueRecordBatch, batch)
     check_layout(opened)
@@ -102,6 +105,8 @@ def split_by_partition(
         dedup_ids = fields.dedup_id  # If the field occurs repeatedly, the last one counts.
         if fields.HasField("key"):
             partition = partition_of(fields.key)
+        elif GROUP_HEADER_BYTES in record and (group := _group_of(record)) is not None:
+            partition = (partition_of_group or partition_of)(group)
         elif dedup_ids:
             partition = partition_of(dedup_ids[-1].encode())
         else:
@@ -119,6 +124,10 @@ def split_by_partition(
     refuse_unknown(opened.records, "of the record list", opened.records.ByteSize())
     refuse_unknown(opened, "of the batch", len(batch))
     return shares
+
+
+def _group_of(record: bytes) -> bytes | None:
+    return named_group(parse(records_pb2.Record, record))
 
 
 def divide(batch: bytes | memoryview, parts: Sequence[range]) -> Steps[list[bytes]]:

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from node.base.filters.topic_filters import name_fault
+from node.base.records.groups import ordering_key
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.delivery.dead_letters.letters import (
@@ -184,23 +185,24 @@ def epoch_of(target: Topic, partition: int, originals: Sequence[Original]) -> in
     """Returns an epoch that the partition refuses if a key has moved since the letters left."""
     if target.growths:
         for letter, record in originals:
-            if record.HasField("key") and _partition_of(target, letter, record) != partition:
+            is_hashed = ordering_key(record) is not None
+            if is_hashed and _partition_of(target, letter, record) != partition:
                 return _FIRST_EPOCH
     return target.partition_epoch
 
 
 def _partition_of(topic: Topic, letter: Letter | None, record: records_pb2.Record) -> int:
-    """Returns the partition that now owns the record's key. A record returns to its former
-    partition if it has no key, or if its producer chose that partition by another rule."""
+    """Returns the partition that now owns the record's key or group. A record returns to its former
+    partition if it has neither, or if its producer chose that partition by another rule."""
     former = None if letter is None else letter.partition
-    if record.HasField("key"):
+    if (key := ordering_key(record)) is not None:
         is_return = (
             letter is not None
             and letter.topic == topic.name
             and (letter.at_ms >= topic.created_at_ms or bool(topic.restored_by))
         )
-        if former is None or not is_return or has_owned(topic, former, record.key):
-            return partition_of_key(topic, record.key)
+        if former is None or not is_return or has_owned(topic, former, key):
+            return partition_of_key(topic, key)
     return (former or 0) % topic.partitions
 
 

@@ -136,6 +136,7 @@ class KeyedRequests:
             yield from split_by_partition(
                 batch,
                 partition_of=partitioner_of(topic, key_hash),
+                partition_of_group=partitioner_of(topic),  # `key_hash` varies between requests.
                 keyless_partition=self._random.randrange(0, topic.partitions),
                 uncompressed_bytes_max=settings_of(topic).limits.batch_bytes_max,
             )

@@ -12,6 +12,7 @@ from google.protobuf.message import DecodeError
 
 from cluster.api import RandomSource
 from node.base.counters import NodeCounters
+from node.base.records.groups import GROUP_HEADER_BYTES, named_group
 from node.base.records.ingest import PRIORITY_MAX
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused
@@ -92,9 +93,12 @@ class UnaryProduce:
             burst = None
             if request.HasField("partition"):
                 partition = request.partition
-            elif record.HasField("key") or record.dedup_id:
-                key = record.key if record.HasField("key") else record.dedup_id.encode()
-                partition = partitioner_of(topic, received.key_hash)(key)
+            elif record.HasField("key"):
+                partition = partitioner_of(topic, received.key_hash)(record.key)
+            elif GROUP_HEADER_BYTES in encoded and (group := named_group(record)) is not None:
+                partition = partitioner_of(topic)(group)
+            elif record.dedup_id:
+                partition = partitioner_of(topic, received.key_hash)(record.dedup_id.encode())
             else:
                 burst = self._join_burst(topic)
                 partition = burst.partition

@@ -13,7 +13,7 @@ from itertools import groupby
 from typing import Any
 
 from quorumq import methods
-from quorumq.partitioner import KAFKA_PARTITIONERS, full_slot_map, partition_of
+from quorumq.partitioner import KAFKA_PARTITIONERS, full_slot_map, hashed_bytes, partition_of
 from quorumq.testing.catalog import Answer, MemoryCatalog
 from quorumq.testing.receipts import without_receipts
 from quorumq.testing.refusing import one_of
@@ -158,11 +158,11 @@ class MemoryTransactions:
         def number_of(record: records_pb2.Record) -> int:
             if entry.HasField("partition"):
                 return entry.partition
-            if not record.HasField("key"):
+            if (hashed := hashed_bytes(record)) is None:
                 return keyless
             if partitioner := KAFKA_PARTITIONERS.get(info.config.key_hash):
-                return partitioner(record.key, len(partitions))
-            return partition_of(record.key, slot_map)
+                return partitioner(hashed, len(partitions))
+            return partition_of(hashed, slot_map)
 
         for number, some in groupby(sorted(records, key=number_of), number_of):
             yield partial(one_of(partitions, number).append, list(some), self._clock.now_ms())

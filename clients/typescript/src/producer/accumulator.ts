@@ -65,7 +65,7 @@ export class Accumulator implements BatchOwner {
     // A stable sort keeps the order of each key.
     for (const { batch, hasId } of unsent.sort((a, b) => a.batch.createdAt - b.batch.createdAt)) {
       if (batch.isSettled) continue;
-      for (const piece of batch.reroute((hashed) => this.#partitionOf(hashed, typeof hashed !== "string"))) {
+      for (const piece of batch.reroute((hashed, isKey) => this.#partitionOf(hashed, isKey))) {
         const queue = hasId ? this.#dedupQueue(piece.partition) : this.#queue(piece.partition);
         queue.batches.push(piece);
         this.listener.onOpened(queue);
@@ -107,9 +107,9 @@ export class Accumulator implements BatchOwner {
 
   #queueFor(record: PreparedRecord): PartitionQueue {
     const { key, dedupId } = record.source;
-    const hashed = key ?? dedupId;
+    const hashed = key ?? record.group ?? dedupId;
     let { partition } = record.source;
-    if (hashed !== undefined) partition ??= this.#partitionOf(hashed, key !== undefined);
+    if (hashed !== undefined) partition ??= this.#partitionOf(hashed, hashed === key);
     if (partition === undefined) return this.#stickyQueue(record);
     return dedupId === undefined ? this.#queue(partition) : this.#dedupQueue(partition);
   }

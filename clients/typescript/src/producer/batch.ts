@@ -4,7 +4,7 @@ import { fromMessage } from "../failures.js";
 import type { ProduceResponse } from "../gen/quorumq/v1/messaging_pb.js";
 import { Codec, RecordBatchSchema, RecordSchema } from "../gen/quorumq/v1/records_pb.js";
 import { forEachRecord } from "../records/incoming.js";
-import { nestedField, type PreparedRecord, varintFields } from "../records/outgoing.js";
+import { groupOf, nestedField, type PreparedRecord, varintFields } from "../records/outgoing.js";
 import { compress } from "../records/zstd.js";
 import { encode } from "../transport/stream.js";
 import { now } from "../waiting.js";
@@ -86,7 +86,7 @@ export class Batch {
     this.size = size;
     this.isScheduled ||= record.isScheduled;
     const { partition, key, dedupId } = record.source;
-    if (partition !== undefined && (key ?? dedupId) !== undefined) this.pin(this.count);
+    if (partition !== undefined && (key ?? record.group ?? dedupId) !== undefined) this.pin(this.count);
     return this.count++;
   }
 
@@ -128,13 +128,14 @@ export class Batch {
   }
 
   /**
-   * Replaces the batch by one for each partition that the records' keys or deduplication ids now select. Records with
-   * neither, or with an explicit partition, stay where they are.
+   * Replaces the batch by one for each partition that the records' keys, message groups or deduplication ids now
+   * select. Records without any, or with an explicit partition, stay where they are.
    */
-  reroute(partitionOf: (hashed: Uint8Array | string) => number): Batch[] {
+  reroute(partitionOf: (hashed: Uint8Array | string, isKey: boolean) => number): Batch[] {
     return this.#divide((body, _, isPinned) => {
-      const { key, dedupId } = fromBinary(RecordSchema, body);
-      const partition = isPinned || (!key && !dedupId) ? this.partition : partitionOf(key ?? dedupId);
+      const { key, headers, dedupId } = fromBinary(RecordSchema, body);
+      const hashed = key ?? groupOf(headers) ?? dedupId;
+      const partition = isPinned || !hashed ? this.partition : partitionOf(hashed, key !== undefined);
       return { group: partition, partition };
     });
   }

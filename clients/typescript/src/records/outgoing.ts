@@ -8,7 +8,7 @@ import { encodeHeaders, type HeadersInit } from "./headers.js";
 
 /** A record to send. Strings are encoded as UTF-8. Times are a `Date` or milliseconds since the Unix epoch. */
 export interface OutgoingRecord {
-  /** Selects the partition. An empty key is a key like any other. */
+  /** Selects the partition. An empty key is a key like any other. Without one, the header `JMSXGroupID` selects it. */
   key?: Uint8Array | string | null;
   /** The body. A null or absent value differs from an empty one. */
   value?: Uint8Array | string | null;
@@ -58,6 +58,8 @@ export class PreparedRecord {
   readonly size: number;
   /** Whether it has a priority, a delay or an expiry. */
   readonly isScheduled: boolean;
+  /** The message group of a record without a key. */
+  readonly group: Uint8Array | undefined;
   readonly #keyBytes: number;
   readonly #valueBytes: number;
   readonly #otherFields: Uint8Array | undefined;
@@ -68,8 +70,10 @@ export class PreparedRecord {
     const { priority, delayMs, deliverAtMs, ttlMs, expiresAtMs, headers, timestampMs, dedupId, subject } = source;
     this.isScheduled = Boolean(priority) || (delayMs ?? deliverAtMs ?? ttlMs ?? expiresAtMs) !== undefined;
     const isPlain = (headers ?? timestampMs ?? dedupId ?? subject ?? priority) === undefined && !this.isScheduled;
-    this.#otherFields = isPlain ? undefined : encode(RecordSchema, otherFields(source));
+    const fields = isPlain ? undefined : otherFields(source);
+    this.#otherFields = fields && encode(RecordSchema, fields);
     this.#keyBytes = byteLength("key", source.key);
+    this.group = this.#keyBytes < 0 ? groupOf(fields?.headers) : undefined;
     this.#valueBytes = byteLength("value", source.value);
     this.size = fieldSize(this.#keyBytes) + fieldSize(this.#valueBytes) + (this.#otherFields?.length ?? 0);
   }
@@ -94,6 +98,11 @@ export class PreparedRecord {
     position = writeBytes(target, position, 2, this.source.value, this.#valueBytes);
     if (this.#otherFields) target.set(this.#otherFields, position);
   }
+}
+
+/** @internal Returns the message group that the headers name. */
+export function groupOf(headers: MessageInitShape<typeof RecordSchema>["headers"]): Uint8Array | undefined {
+  return headers?.find(({ name, value }) => name === "JMSXGroupID" && value !== undefined)?.value;
 }
 
 /** @internal Validates a record, and returns a copy in protocol form. */

@@ -189,8 +189,8 @@ final class Batch {
   }
 
   /**
-   * Moves the records into one batch for each partition that their keys or dedup ids now select.
-   * Records with neither, or with an explicit partition, stay in {@code partition}.
+   * Moves the records into one batch for each partition that their keys, groups or dedup ids now
+   * select. Records without any, or with an explicit partition, stay in {@code partition}.
    */
   Map<Integer, Batch> reroute(int partition, ToIntFunction<byte[]> partitioner) {
     Map<Integer, Batch> pieces = new LinkedHashMap<>();
@@ -213,12 +213,11 @@ final class Batch {
     return pieces;
   }
 
-  /** Returns the key of an encoded record, or else its dedup id, or else null. */
+  /** Returns the key of an encoded record, its message group, its dedup id, or null. */
   private byte[] hashedBytes(int position, int recordSize) {
     try {
       Record record = Record.parser().parseFrom(bytes, position, recordSize);
-      ByteString hashed = record.hasKey() ? record.getKey() : record.getDedupIdBytes();
-      return record.hasKey() || !hashed.isEmpty() ? hashed.toByteArray() : null;
+      return record.hasKey() ? record.getKey().toByteArray() : Partitioner.groupOrDedupId(record);
     } catch (InvalidProtocolBufferException e) {
       throw new UncheckedIOException(e);
     }

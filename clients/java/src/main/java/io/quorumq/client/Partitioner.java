@@ -1,6 +1,7 @@
 package io.quorumq.client;
 
 import io.quorumq.v1.KeyHash;
+import io.quorumq.v1.Record;
 import io.quorumq.v1.TopicMetadata;
 import java.nio.ByteBuffer;
 import java.nio.ByteOrder;
@@ -12,6 +13,17 @@ public final class Partitioner {
   private static final int MURMUR_FACTOR = 0x5bd1e995;
 
   private Partitioner() {}
+
+  /** Returns what is hashed instead of a key: the message group, or else the dedup id, or null. */
+  static byte[] groupOrDedupId(Record record) {
+    for (int index = 0; index < record.getHeadersCount(); index++) {
+      var header = record.getHeaders(index);
+      if (header.hasValue() && header.getName().equals("JMSXGroupID")) {
+        return header.getValue().toByteArray();
+      }
+    }
+    return record.getDedupId().isEmpty() ? null : record.getDedupIdBytes().toByteArray();
+  }
 
   /** Returns the partition that Kafka's Java client chooses for a key, by its murmur2 hash. */
   static int kafkaPartition(byte[] key, int partitions) {

@@ -1,7 +1,5 @@
 package io.quorumq.client;
 
-import static java.nio.charset.StandardCharsets.UTF_8;
-
 import io.quorumq.v1.KeyHash;
 import io.quorumq.v1.OpenProducerResponse;
 import io.quorumq.v1.ProducerPartition;
@@ -88,10 +86,10 @@ final class Router {
       OutgoingRecord record, int size, int bytesMax, Consumer<PartitionQueue> offer) {
     int partition = record.partition;
     if (partition == OutgoingRecord.ANY_PARTITION) {
-      if (record.key == null && !record.hasDedupId()) {
+      byte[] key = record.key != null ? record.key : Partitioner.groupOrDedupId(record.extras);
+      if (key == null) {
         return stickyQueue(record, size, bytesMax, offer);
       }
-      byte[] key = record.key != null ? record.key : record.extras.getDedupId().getBytes(UTF_8);
       partition = Partitioner.partition(key, routing);
     } else if (partition >= queues.size()) {
       topic.refresh(); // It may have been added.
