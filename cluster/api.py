@@ -240,9 +240,7 @@ class Cluster:
         self._directory = MemberDirectory(host, self.catalog, bootstrap.initial_peers)
         self._runs = Runs(bootstrap.identity, host, self.controller, platform.failed)
         self.admission = self._new_admission()
-        self._duplicates = Duplicates(
-            bootstrap.identity.label, host, self._write_membership, platform.failed
-        )
+        self._duplicates = Duplicates(self.label, host, self._write_membership, platform.failed)
         self._registration = Registration(
             me=me, host=host, controller=self.controller, failed=platform.failed
         )
