@@ -50,7 +50,8 @@ class ControllerAccess:
     def __init__(self, host: Host, machine: CatalogMachine, boot_id: str) -> None:
         self._host = host
         self._machine = machine
-        self.batch_ids = (f"{boot_id}/{number}" for number in count())  # unique in the cluster
+        # The time keeps the ids unique if a snapshot of a virtual machine rewinds this process.
+        self.batch_ids = (f"{boot_id}/{host.time.now_ms()}/{number}" for number in count())
         self._propose_method = machine.codec.command_method("controller.propose")
         self._base_log_ms = 0  # log time and monotonic time when this replica became leader
         self._base_monotonic_ms = 0
