@@ -13,7 +13,6 @@ from tests.simulation.whole.features.ordinary_day import LINKS, Surroundings
 from tests.simulation.whole.ledger import now
 
 _PUBLISH_PAUSE_S = 0.15
-_DECLARE_PAUSE_S = 1.0
 _RETURN_S_MAX = 70.0  # This outlasts every default lease.
 
 
@@ -57,7 +56,7 @@ class Bystanders:
         await asyncio.gather(*(queue.create() for queue in self._queues))
 
     @asynccontextmanager
-    async def working(self):
+    async def working(self, declare_pause_s=1.0):
         """Ends when every request has been answered, and the consumers have caught up."""
         around = self._around
         async with TaskGroup("consumers") as consumers:
@@ -65,7 +64,7 @@ class Bystanders:
                 for queue in self._queues:
                     consumers.start(queue.consume(), name=queue.name)
                     tasks.start(queue.publish(partial(around.pause, _PUBLISH_PAUSE_S)), name="send")
-                    tasks.start(queue.declare(partial(around.pause, _DECLARE_PAUSE_S)), name="add")
+                    tasks.start(queue.declare(partial(around.pause, declare_pause_s)), name="add")
                 yield
                 around.is_over = True
             deadline = now() + _RETURN_S_MAX

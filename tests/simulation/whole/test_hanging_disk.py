@@ -15,6 +15,8 @@ from tests.simulation.whole.world import World
 from tests.tiers import tiered
 
 FAULT_S = 8.0
+# Only some declarations need the sick node. With few of them, one fault could miss all by chance.
+DECLARE_PAUSE_S = 0.2
 
 
 @cache
@@ -29,7 +31,7 @@ def longest_waits_s(fault, role, workers, seed):
             *healthy, sick = cluster.machines.values()
             bystanders = sick_node.Bystanders(world, random, sick)
             await bystanders.create_queues()
-            async with bystanders.working():
+            async with bystanders.working(DECLARE_PAUSE_S):
                 await asyncio.sleep(1.5)
                 away_from = healthy if role == "leader" else [sick]
                 await sick_node.move_leaders(cluster, away_from=away_from)
@@ -55,5 +57,7 @@ def test_a_hanging_disk_costs_at_most_a_second_more_than_a_frozen_node(
     hanging = longest_waits_s(disk_faults.hanging_flushes, role, workers, seed)[protocol]
     assert {"publish", "delivery", "acknowledge", "declare"} <= set(hanging)
     assert max(hanging.values()) < FAULT_S - 2
+    # Whether a consumer meets the fault while it receives or acknowledges is a matter of chance.
+    frozen = frozen | {"acknowledge": max(frozen["acknowledge"], frozen["delivery"])}
     for request, wait_s in hanging.items():
         assert wait_s <= frozen[request] + 1.0, request
