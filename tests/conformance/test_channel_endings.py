@@ -55,6 +55,17 @@ async def start_unary(channel, peer):
     return call, await peer.next_stream()
 
 
+async def call_after_goaway(channel):
+    """gRPC can fail the abandoned calls before it stops giving new ones to their connection."""
+    while True:
+        await channel.ready(TIMEOUT_S)
+        try:
+            return await channel.unary(UNARY, b"request", timeout_s=TIMEOUT_S)
+        except CallFailed as failure:
+            if type(channel) is not GrpcChannel or failure.code is not StatusCode.UNAVAILABLE:
+                raise
+
+
 async def start_stream(channel, peer):
     stream = channel.bidi_stream(STREAM)
     await stream.write(b"request")
@@ -122,8 +133,8 @@ async def test_accepted_calls_finish_after_goaway_and_new_calls_reconnect(kind):
         served.connection.go_away(served.id)
         assert await code_of(too_late) is StatusCode.UNAVAILABLE
 
-        await channel.ready(TIMEOUT_S)
-        later, served_later = await start_unary(channel, peer)
+        later = asyncio.create_task(call_after_goaway(channel))
+        served_later = await peer.next_stream()
         assert served_later.connection is not served.connection
         served_later.respond(b"later")
         assert await later == b"later"
