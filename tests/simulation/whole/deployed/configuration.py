@@ -80,14 +80,16 @@ class Configuration:
         return key, self.routes(settings.dead_letter_exchange, key, headers)
 
     def sources_of(self, name):
-        """Returns the name with all queues and exchanges that feed it, whatever the keys."""
+        """Returns the name with all queues and exchanges that feed it, whatever the keys of the
+        messages. Dead letters with a fixed key follow only the bindings that match it."""
         links = [(one.source, one.queue or one.exchange) for one in self.bindings]
         links += [(source, alternate) for source, (_, alternate) in self.exchanges.items()]
-        links += [
-            (source, one.dead_letter_exchange or one.dead_letter_key)
-            for source, one in self.queues.items()
-            if one.dead_letter_exchange is not None
-        ]
+        for source, one in self.queues.items():
+            exchange, key = one.dead_letter_exchange, one.dead_letter_key
+            if exchange and key:
+                links += [(source, to) for to in set().union(*self.routes(exchange, key, {}))]
+            elif exchange is not None:
+                links.append((source, exchange or key))
         return upstream(name, links)
 
 
