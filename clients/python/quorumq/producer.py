@@ -560,7 +560,7 @@ class Producer:
             to.check_options(options)
         framed = framed_record(record.SerializeToString())
         is_sticky = False
-        if key is None and partition is None and GROUP_HEADER_BYTES in framed:  # a cheap test
+        if headers and key is None and partition is None and GROUP_HEADER_BYTES in framed:
             queue = to.queue_by_group(record)
         elif dedup_id is not None:
             queue = to.queue_by_id(partition, key, dedup_id)
