@@ -1,8 +1,9 @@
 """Access to the controller from any node: proposing commands and waiting for catalog changes.
 
 Every node applies the controller's log, so reads are local (`machine.catalog`). Writes are
-forwarded to the leader in a peer call. A command with an unknown outcome is resent, which is safe
-because every command is idempotent or harmless when repeated (see commands.py).
+forwarded to the leader in a peer call. A command with an unknown outcome is resent, so every
+command is idempotent or harmless when repeated (see commands.py). One whose repeat could undo a
+later change is sent in a CommandBatch with one of the `batch_ids`.
 
 While the local catalog is below SERVED_VERSION_MIN, the controller counts as unavailable, except
 for the commands that lead to that version (cluster/old_catalog.py).
