@@ -1,12 +1,9 @@
 """An expiration above a year is stored through an old leader, and is kept whole afterwards."""
 
-from contextlib import closing
-
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.properties import BasicProperty, join_properties
-from tests.integration.ports.wires import Wire
+from tests.compatibility.amqp_channels import amqp_channel
 from tests.integration.watching import in_sync
-from tests.simulation.amqp.client import AmqpClient
 from tests.simulation.amqp.publishers import confirmed
 
 QUEUE = "long-lived"
@@ -15,17 +12,12 @@ TEN_YEARS = join_properties({BasicProperty.EXPIRATION: b"%d" % (10 * YEAR_MS)})
 
 
 async def _publish(node):
-    with closing(Wire(str(node.settings["amqp_listen"]), None)) as wire:
-        connection = AmqpClient(wire, ("127.0.0.1", wire.port))
-        await connection.open()
-        channel = await connection.channel()
+    async with amqp_channel(node) as channel:
         await channel.call(m.ConfirmSelect())
-        await channel.declare(
-            QUEUE, durable=True
-        )  # This also brings the node's catalog up to date.
+        # The declaration also brings the node's catalog up to date.
+        await channel.declare(QUEUE, durable=True)
         channel.publish(QUEUE, b"", properties=TEN_YEARS)
         assert await confirmed(channel, 1) == [True]
-        await connection.close()
 
 
 async def check(cluster, client):

@@ -7,15 +7,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager
 
 from node.local_cluster import LocalCluster
 from node.local_node import LocalNode
 from node.protocols.amqp import methods as m
 from quorumq import Client
-from tests.integration.ports.wires import Wire
+from tests.compatibility.amqp_channels import amqp_channel
 from tests.integration.watching import in_sync, until_none
-from tests.simulation.amqp.client import AmqpClient, ClientChannel
+from tests.simulation.amqp.client import ClientChannel
 from tests.simulation.amqp.consumers import fill, qos
 
 _QUEUE = "requeued"
@@ -28,17 +28,8 @@ _COUNTED = range(90, _JOBS - _PREFETCH, 100)
 
 
 @asynccontextmanager
-async def _channel(node: LocalNode) -> AsyncIterator[ClientChannel]:
-    with closing(Wire(str(node.settings["amqp_listen"]), None)) as wire:
-        connection = AmqpClient(wire, ("127.0.0.1", wire.port))
-        await connection.open()
-        yield await connection.channel()
-        await connection.close()
-
-
-@asynccontextmanager
 async def _worker(node: LocalNode) -> AsyncIterator[ClientChannel]:
-    async with _channel(node) as channel:
+    async with amqp_channel(node) as channel:
         await qos(channel, _PREFETCH)
         await channel.consume(_QUEUE)
         yield channel
@@ -46,7 +37,7 @@ async def _worker(node: LocalNode) -> AsyncIterator[ClientChannel]:
 
 async def _fill(node: LocalNode) -> None:
     """Fails if the queue still has a job of an earlier worker."""
-    async with _channel(node) as channel:
+    async with amqp_channel(node) as channel:
         await fill(channel, _QUEUE, _JOBS, durable=True)
 
 
