@@ -18,4 +18,4 @@
 package quorumq
 
 // Version is the version of this library.
-const Version = "0.9.0-dev"
+const Version = "0.9.0"
