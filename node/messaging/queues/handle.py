@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from node.base.rpc.call import Call
@@ -10,6 +10,9 @@ from node.base.rpc.errors import RequestRefused
 from node.delivery.push.source import ConsumerOptions, MessageSource, PushReceiver
 from node.messaging.queues.spec import QueueSpec
 from quorumq.v1 import queues_pb2 as pb
+
+# A wildcard subscriber gains a member queue with each new topic, so every check lists them anew.
+type ListMembers = Callable[[], Sequence[QueueHandle]]
 
 
 class QueueHandle(Protocol):
@@ -63,7 +66,7 @@ class QueueHandle(Protocol):
         that have arrived since the preview that gave the `consent`."""
 
     async def delete(
-        self, request: pb.DeleteQueueRequest, call: Call, members: Sequence[QueueHandle] = ()
+        self, request: pb.DeleteQueueRequest, call: Call, members: ListMembers = tuple
     ) -> pb.QueueInfo | None:
         """Returns the last counts, once no node routes to the queue. A replicated queue counts
         its delayed messages as ready ones. `if_empty` also applies to the `members`, which hold

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused
@@ -180,7 +181,7 @@ class NamedQueues:
         if queue is None:
             return None
         check(queue)
-        members = members_of(queue) if request.if_empty else ()
+        members = partial(members_of, queue) if request.if_empty else tuple
         return await queue.delete(request, call, members)
 
     async def count_exclusive(self, key: str) -> int | None:

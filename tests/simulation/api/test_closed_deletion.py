@@ -145,15 +145,18 @@ async def test_a_dead_letter_is_not_deleted(cluster, *, monkeypatch):
     await assert_refused(deletion, delayed)
 
 
+@pytest.mark.parametrize(
+    ("step", "topic"), [(t.DeleteTopic, "topic://news.a"), (t.CloseTopics, "topic://news.new")]
+)
 @with_destinations(nodes=3)
-async def test_a_wildcard_subscriber_keeps_its_message(cluster, *, monkeypatch):
+async def test_a_wildcard_subscriber_keeps_its_message(cluster, *, monkeypatch, step, topic):
     jms = cluster.jms()
     await jms.client.claim_client_id("app")
     await jms.send("topic://news.a", "before")
     await jms.subscribe("topic://news.*", durable_name="all", credit=0)
     queue = Declared(cluster, durable_queue("app", "all"))
-    deletion, delayed = await begin_deletion(queue, monkeypatch)
-    await jms.send("topic://news.a", "kept")
+    deletion, delayed = await begin_deletion(queue, monkeypatch, step)
+    await jms.send(topic, "kept")
     await assert_refused(deletion, delayed)
 
 

@@ -22,7 +22,7 @@ from node.delivery.push.replicated import BufferCount
 from node.delivery.push.source import ConsumerOptions, LeasingSource, MessageSource, PushReceiver
 from node.delivery.push.sources import ReplicatedSources
 from node.log.closing import TopicClosing
-from node.messaging.queues.handle import QueueHandle, deletion_refusal
+from node.messaging.queues.handle import ListMembers, QueueHandle, deletion_refusal
 from node.messaging.queues.replicated.declarations import QueueDeclarations
 from node.messaging.queues.replicated.directory import NamedQueue
 from node.messaging.queues.replicated.views import BrokerCall, QueueViews, count_as_ready
@@ -258,7 +258,7 @@ class ReplicatedQueue:
         return None if answers is None else sum(answer.purged_messages for answer in answers)
 
     async def delete(
-        self, request: pb.DeleteQueueRequest, call: Call, members: Sequence[QueueHandle] = ()
+        self, request: pb.DeleteQueueRequest, call: Call, members: ListMembers = tuple
     ) -> pb.QueueInfo | None:
         """Deletes the queue. `if_unused` can miss a consumer that arrives after the check."""
         self._require_unprotected()
@@ -283,10 +283,10 @@ class ReplicatedQueue:
         return info
 
     async def _checked_count(
-        self, request: pb.DeleteQueueRequest, members: Sequence[QueueHandle], call: Call
+        self, request: pb.DeleteQueueRequest, members: ListMembers, call: Call
     ) -> pb.QueueInfo | None:
         """Returns the last counts. Raises RequestRefused if they violate a condition."""
-        for member in members:
+        for member in members():
             await _require_empty(member, call)
         info = await self._final_count(call, Deadline.of(call))
         if info is not None and (refusal := deletion_refusal(request, info)) is not None:
@@ -294,12 +294,12 @@ class ReplicatedQueue:
         return info
 
     async def _delete_while_closed(
-        self, request: pb.DeleteQueueRequest, members: Sequence[QueueHandle], call: Call
+        self, request: pb.DeleteQueueRequest, members: ListMembers, call: Call
     ) -> pb.QueueInfo | None:
         """Checks the conditions again while no message can arrive, and deletes the queue. Closing
         delays publishers, so only a queue that has passed the check once gets here."""
         closing = self._services.closing
-        topic_ids = [self.storage_id, *(member.storage_id for member in members)]
+        topic_ids = [self.storage_id, *(member.storage_id for member in members())]
         deadline = Deadline.of(call)
         while True:
             async with closing.closed(topic_ids, deadline) as closed:

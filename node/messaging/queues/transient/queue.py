@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 
 from node.base.rpc.call import Call, Deadline
 from node.delivery.push.source import ConsumerOptions, MessageSource, PushReceiver, SourcedMessage
-from node.messaging.queues.handle import QueueHandle, deletion_refusal
+from node.messaging.queues.handle import ListMembers, deletion_refusal
 from node.messaging.queues.replicated.directory import SUBSCRIPTION
 from node.messaging.queues.spec import QueueSpec
 from node.messaging.queues.transient.directory import TransientTarget
@@ -93,7 +93,7 @@ class ExclusiveQueue:
         return None if info is None else info.ready_messages
 
     async def delete(
-        self, request: pb.DeleteQueueRequest, call: Call, members: Sequence[QueueHandle] = ()
+        self, request: pb.DeleteQueueRequest, call: Call, members: ListMembers = tuple
     ) -> pb.QueueInfo | None:
         if (info := await self._inspector.discard(self.target, request, Deadline.of(call))) is None:
             return None
