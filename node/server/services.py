@@ -234,7 +234,9 @@ class Services:
         self._time = cluster.time
         self._wall_ms = cluster.time.now_ms
         self._tasks = TaskGroup("services", on_failure=cluster.task_failed)
-        self._barrier = TopologyBarrier(cluster, self._tasks)
+        self._barrier = TopologyBarrier(
+            cluster, self._tasks, lambda: self._transient.fetch_announcements()
+        )
         self._access = CatalogAccess(
             cluster.controller,
             router.catalog,

@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import NoReturn
@@ -61,11 +61,15 @@ class TopologyBarrier:
     """Holds this node's lease, and grants those of all nodes while it leads the controller.
 
     `is_cut_off` is true from the time that `join` has waited in vain until the next lease.
+    `before_first_lease` fetches the part of the topology that is not in the catalog.
     """
 
-    def __init__(self, cluster: Cluster, tasks: TaskGroup) -> None:
+    def __init__(
+        self, cluster: Cluster, tasks: TaskGroup, before_first_lease: Callable[[], Awaitable[None]]
+    ) -> None:
         self.is_cut_off = False
         self._cluster = cluster
+        self._before_first_lease = before_first_lease
         self._now = asyncio.get_running_loop().time
         self._started_at_ms = cluster.platform.clock.wall_ms()
         self._has_stopped = False
@@ -187,6 +191,8 @@ class TopologyBarrier:
             when=lambda _error: leader_of() == granted_by,
             pause_s=QUICK_RETRY_S,
         )
+        if self._valid_until == -math.inf:
+            await self._before_first_lease()
         self._valid_until = asked_at + LEASE_S
         self.is_cut_off = False
 

@@ -4,7 +4,9 @@ import asyncio
 
 import pytest
 
+from node.messaging.queues.transient import service
 from node.protocols.activemq.openwire import commands as c
+from tests.simulation.catalog_delays import controller_followers
 from tests.simulation.openwire.client import TEMPORARY_ADVISORIES, Thrown, text_of
 from tests.simulation.openwire.harness import with_openwire
 
@@ -76,6 +78,19 @@ async def test_a_temporary_queue_is_known_to_a_node_that_was_down_at_its_creatio
     queue = await asker.temporary()
     await start_again(cluster, 3)
     await (await cluster.connect(3)).send(queue, "reply")
+    assert text_of(await (await asker.consume(queue)).receive()) == "reply"
+
+
+@pytest.mark.longer
+@with_openwire(nodes=3)
+async def test_a_node_that_restarts_learns_of_the_announced_queues(cluster, *, monkeypatch):
+    monkeypatch.setattr(service, "_RECORD_AFTER_S", 4)
+    asking, restarted = controller_followers(cluster)
+    asker = await cluster.connect(asking)
+    queue = await asker.temporary()
+    await cluster.nodes[restarted].crash()
+    await start_again(cluster, restarted)
+    await (await cluster.connect(restarted)).send(queue, "reply")
     assert text_of(await (await asker.consume(queue)).receive()) == "reply"
 
 

@@ -3,7 +3,8 @@
 Spring's JmsTemplate creates a temporary queue for each request, and deletes it after the reply. Its
 catalog object would cost two flushes, although nothing of the queue outlives its node. That node
 therefore *announces* the queue to all others, which keep it in memory, and *withdraws* it at its
-end. Only a queue that lasts gets an object, from which nodes that start later learn of it.
+end. Only a queue that lasts gets an object. A node that starts later finds it there, and asks the
+other nodes for the queues that have none yet.
 
 An announcement counts only if every node accepts it. Each node accepts one per name, so two queues
 cannot both get a name in this way. After any refusal or silence, the catalog decides instead.
@@ -27,6 +28,7 @@ from node.v1 import transient_pb2 as pb
 
 _ANNOUNCE = peer_method("transient.announce", pb.TransientAnnouncement, pb.TransientAcceptance)
 _WITHDRAW = peer_method("transient.withdraw", pb.TransientAnnouncement, Empty)
+_LIST = peer_method("transient.announced", Empty, pb.TransientAnnouncements)
 
 _ANSWER_TIMEOUT_S = 0.5
 _REVIEW_EVERY_S = 1.0
@@ -51,6 +53,7 @@ class Announcements:
         self._reviews = KeyedTasks(self.tasks, "review announced queues")
         self.cluster.calls.serve(_ANNOUNCE, self._accept)
         self.cluster.calls.serve(_WITHDRAW, self._forget)
+        self.cluster.calls.serve(_LIST, self._list)
 
     def may_announce(self, key: str) -> bool:
         """Returns False if an announcement is certain to fail."""
@@ -77,7 +80,10 @@ class Announcements:
     async def withdraw(self, target: TransientTarget) -> None:
         """A node that misses this finds out in its next reviews."""
         self.directory.drop_announced(target)
-        await self._withdraw_from(list(filter(self.router.reaches, self.cluster.peers)), target)
+        await self._withdraw_from(self._reached_peers(), target)
+
+    def _reached_peers(self) -> list[int]:
+        return list(filter(self.router.reaches, self.cluster.peers))
 
     async def _withdraw_from(self, node_ids: list[int], target: TransientTarget) -> None:
         calls = self.cluster.calls
@@ -89,6 +95,21 @@ class Announcements:
         await ask_all(node_ids, ask)
 
     # --- on the other nodes ----------------------------------------------------------------------
+
+    async def fetch_earlier(self) -> None:
+        """Learns of the queues that were announced before this node started."""
+
+        async def ask(node_id: int) -> None:
+            answer = await self.cluster.calls.try_ask(node_id, _LIST, Empty(), _ANSWER_TIMEOUT_S)
+            for one in answer.announcements if answer else ():
+                if one.definition.node_id != self.cluster.node_id:  # Its earlier queues have ended.
+                    await self._accept(one)
+
+        await ask_all(self._reached_peers(), ask)
+
+    async def _list(self, _request: Empty) -> pb.TransientAnnouncements:
+        announced = self.directory.announced()
+        return pb.TransientAnnouncements(announcements=map(_announcement, announced))
 
     async def _accept(self, request: pb.TransientAnnouncement) -> pb.TransientAcceptance:
         if self.is_taken(request.key):

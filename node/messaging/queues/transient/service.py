@@ -171,6 +171,7 @@ class TransientQueues:
         self._announcements = Announcements(
             cluster, router, self.directory, tasks, self._is_taken, self._has_ended
         )
+        self.fetch_announcements = self._announcements.fetch_earlier
         cluster.calls.serve(FORWARD, ForwardingReceiver(self._enqueue, self.spill).serve)
         cluster.calls.serve(PROBE, self._serve_probe)
         tasks.start(self._reaper.delete_orphans(), name="transient orphans")
