@@ -11,6 +11,7 @@ from tests.tidy.source import ROOT
 
 BUILDAH = ("buildah", "--storage-driver=vfs")
 BASE_IMAGE = "localhost/quorumq-base"
+_DEFAULT_MIRROR = ""
 _PACKAGES = "python3,python3-venv,python-is-python3,ca-certificates"
 # A build reaches package indexes in the same way as this machine.
 _INDEX_FILES = ("etc/ssl/certs/ca-certificates.crt", "etc/pip.conf")
@@ -26,7 +27,8 @@ def ensure_base_image(folder):
         return
     root = folder / "base"
     options = ["--variant=minbase", f"--include={_PACKAGES}"]
-    subprocess.run(["debootstrap", *options, "forky", root], check=True)
+    # An older debootstrap has no script for this suite, but sid's is the same.
+    subprocess.run(["debootstrap", *options, "forky", root, _DEFAULT_MIRROR, "sid"], check=True)
     for name in _INDEX_FILES:
         if Path("/", name).exists():
             shutil.copy(Path("/", name), root / name)
