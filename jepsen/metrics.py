@@ -10,9 +10,9 @@ from jepsen.access import ClientAccess
 _TIMEOUT_S = 2.0
 CONTROLLER = "controller"
 _PARTITION = re.compile(
-    r'^quorumq_partition_(term|leader)\{partition="(\d+)",topic="([^"]+)"\} (\S+)$', re.MULTILINE
+    r'^quorumq_partition_(term|leader)\{partition="(\d+)",topic="([^"]+)"\} (\S+)\n', re.MULTILINE
 )
-_CONTROLLER = re.compile(r"^quorumq_controller_(term|leader) (\S+)$", re.MULTILINE)
+_CONTROLLER = re.compile(r"^quorumq_controller_(term|leader) (\S+)\n", re.MULTILINE)
 
 
 async def http_get(
@@ -51,4 +51,6 @@ async def leaderships(endpoint: str, access: ClientAccess) -> dict[str, tuple[in
         figures.setdefault(CONTROLLER, {})[name] = float(value)
     for name, partition, topic, value in _PARTITION.findall(text):
         figures.setdefault(f"{topic}/{partition}", {})[name] = float(value)
-    return {group: (int(of["term"]), bool(of["leader"])) for group, of in figures.items()}
+    # A node that is killed while it answers leaves the rest out.
+    complete = {group: of for group, of in figures.items() if of.keys() == {"term", "leader"}}
+    return {group: (int(of["term"]), bool(of["leader"])) for group, of in complete.items()}
