@@ -17,6 +17,8 @@ from tests.tiers import tiered
 FAULT_S = 8.0
 # Only some declarations need the sick node. With few of them, one fault could miss all by chance.
 DECLARE_PAUSE_S = 0.2
+# The steps of an activity follow each other, so it is chance which of them meets the fault.
+ACTIVITIES = [("publish", "delivery", "acknowledge"), ("declare", "delete"), ("subscribe",)]
 
 
 @cache
@@ -55,9 +57,6 @@ def test_a_hanging_disk_costs_at_most_a_second_more_than_a_frozen_node(
 ):
     frozen = longest_waits_s(disk_faults.blocked_event_loop, role, workers, seed)[protocol]
     hanging = longest_waits_s(disk_faults.hanging_flushes, role, workers, seed)[protocol]
-    assert {"publish", "delivery", "acknowledge", "declare"} <= set(hanging)
     assert max(hanging.values()) < FAULT_S - 2
-    # Whether a consumer meets the fault while it receives or acknowledges is a matter of chance.
-    frozen = frozen | {"acknowledge": max(frozen["acknowledge"], frozen["delivery"])}
-    for request, wait_s in hanging.items():
-        assert wait_s <= frozen[request] + 1.0, request
+    for steps in ACTIVITIES:
+        assert max(map(hanging.get, steps)) <= max(map(frozen.get, steps)) + 1.0, steps
