@@ -65,6 +65,7 @@ class KafkaGroupsWorkload(_KafkaEnqueuing, GroupsWorkload):
     # A crash stalls a whole Kafka group, so there are fewer members and they stay longer.
     sessions = 3
     deliveries_max = 200
+    doubtful_ownership_ms = 0  # A commit proves nothing about a partition that is newer than this.
 
     async def set_up(self) -> None:
         self._member_settings = await self._prepare_group()
@@ -84,7 +85,9 @@ class KafkaGroupsWorkload(_KafkaEnqueuing, GroupsWorkload):
         """A successful commit proves that the member had kept its partitions until it began."""
         assert isinstance(session, KafkaSession)
         now_ns = self.recorder.now_ns()
-        spans = [[partition, since, now_ns] for partition, since in session.owned_since.items()]
+        latest_ns = now_ns - self.doubtful_ownership_ms * 1_000_000
+        owned = session.owned_since.items()
+        spans = [[partition, since, now_ns] for partition, since in owned if since <= latest_ns]
         await super()._settle(process, session, values)
         if values:
             self.recorder.write(process, "invoke", "owned", None)
@@ -137,6 +140,9 @@ class ConsumerGroupsWorkload(KafkaGroupsWorkload):
     # A rebalance stops only the partitions that move, so members can come and go more often.
     sessions = 4
     deliveries_max = 100
+    # librdkafka can take a partition although its heartbeat has just reported that it lacks it. It
+    # then commits with the latest epoch until it has processed the revocation.
+    doubtful_ownership_ms = 6 * HEARTBEAT_MS
 
     async def _prepare_group(self) -> Mapping[str, object]:
         await configure_group(self.cluster.kafka_bootstrap, self.subscription, _timing("consumer"))

@@ -304,3 +304,5 @@ def _check_member(
         group.machine.check_commit(claim, now_ms)
     if isinstance(group.machine, ConsumerGroupMachine):
         group.machine.check_partitions(claim, partitions)
+        if is_staging:
+            group.machine.check_holders(claim, partitions)

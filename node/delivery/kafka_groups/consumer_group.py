@@ -125,6 +125,21 @@ class ConsumerGroupMachine(EpochGroup):
                 if acquired_epoch > claim.generation:
                     raise _stale(member, claim)
 
+    def check_holders(self, claim: MemberClaim, names: Iterable[PartitionName]) -> None:
+        """Refuses a member's transaction for a partition that only other members hold.
+
+        The epoch does not prove that the member has a partition. A client can report that it lacks
+        one while it is about to take it, and then reads it with a later epoch until it is revoked.
+        """
+        if (member := self.members.get(claim.member_id)) is None:
+            return
+        own = {ref.name: numbers for ref, numbers in member.held.items()}
+        taken = {ref.name: numbers for ref, numbers in self._holders.items()}
+        for topic, number in names:
+            if number in taken.get(topic, ()) and number not in own.get(topic, ()):
+                text = f"another member has partition {number} of {topic}"
+                raise GroupRefused(GroupError.ILLEGAL_GENERATION, text)
+
     def check_fetch(self, claim: MemberClaim) -> None:
         if claim.member_id or claim.generation >= 0:
             member = self.member(claim.member_id, None)

@@ -8,6 +8,7 @@ import pytest
 from kafka.protocol.admin import CreatePartitionsRequest, DeleteTopicsRequest
 
 from node.api.topics.groups import ConsumerGroupMachine, GroupHeartbeat, OwnedPartitions
+from node.delivery.kafka_groups.model import MemberClaim
 from node.protocols.kafka.names import kafka_name
 from tests.simulation.api.adapters import api_of
 from tests.simulation.api.secured import TOPIC, refused, secured
@@ -19,6 +20,7 @@ from tests.simulation.groups.wire_members import (
     settle,
 )
 from tests.simulation.kafka.harness import with_kafka
+from tests.simulation.kafka.transactions import SimulatedProducer, succeed
 from tests.simulation.mirrors.test_read_only import with_clients
 
 
@@ -222,3 +224,17 @@ async def test_a_member_continues_on_a_promoted_standby(source, standby, old, ne
     await standby.promote()
     assert await settle(member) == [1]
     assert (await member.committed([first]))[first].committed_leader_epoch == 3
+
+
+@pytest.mark.longer
+@with_orders(partitions=2)
+async def test_a_transaction_cannot_commit_for_the_partition_of_another_member(cluster, consumer):
+    old, new = consumer("old"), consumer("new")
+    assert await settle(old, new) == [1, 1]
+    ((_, own),), ((_, moved),) = old.owned, new.owned
+    producer = SimulatedProducer(cluster.connect())
+    await succeed(producer.init())
+    claim = MemberClaim("old", None, old.epoch)
+    stage = partial(producer.stage, 1, topic="orders", group="g", claim=claim)
+    assert await stage(partition=moved) == "ILLEGAL_GENERATION"
+    await succeed(stage(partition=own))
