@@ -1,4 +1,8 @@
-"""A Channel over grpc.aio."""
+"""A Channel over grpc.aio.
+
+gRPC keeps a closed channel's socket open while one of its call objects exists. Errors can outlive
+the channel, so their tracebacks must not lead to a call.
+"""
 
 from __future__ import annotations
 
@@ -253,7 +257,8 @@ class GrpcChannel:
             raise self._call_failed(sent, _failure(error), False) from None
         except grpc.aio.UsageError as error:
             raise CallFailed(grpc.StatusCode.CANCELLED, str(error)) from None
-        except asyncio.CancelledError:
+        except asyncio.CancelledError as error:
+            _drop_calls(error)
             # grpc.aio raises this too when the channel was closed meanwhile: tell the two apart.
             if _task_is_cancelled():
                 raise
@@ -324,18 +329,21 @@ class _Responses[R]:
             raise self._on_failure(failure, self._was_accepted)
         except grpc.aio.AioRpcError as error:
             raise self._on_failure(_failure(error), self._was_accepted) from None
-        except asyncio.CancelledError:
+        except asyncio.CancelledError as error:
+            _drop_calls(error)
             # grpc.aio raises this too when the call itself was cancelled: tell the two apart.
             if call.cancelled() and not _task_is_cancelled():
                 raise CallFailed(grpc.StatusCode.CANCELLED, "the stream was cancelled") from None
             raise
+        finally:
+            del call
 
     def cancel(self) -> None:
         if self._call is not None:
             self._call.cancel()
 
     def release(self) -> None:
-        """Drops the call, because gRPC keeps a closed channel's socket open while one exists."""
+        """Drops the call, so that gRPC can close the socket."""
         self.cancel()
         self._call = None
 
@@ -362,13 +370,17 @@ class _Requests[Q, R](_Responses[R]):
             # If the node ends the call during a write, the error handler in `call.write` replaces
             # the node's status with INTERNAL and drops the unread responses.
             await _without_error_handlers(call.write(self._encode(request)))
-        except grpc.aio.BaseError, grpc.aio.AioRpcError, asyncio.InvalidStateError:
+        except (grpc.aio.BaseError, grpc.aio.AioRpcError, asyncio.InvalidStateError) as error:
+            _drop_calls(error)
             raise CallFailed(grpc.StatusCode.UNAVAILABLE, "the stream has ended") from None
-        except asyncio.CancelledError:
+        except asyncio.CancelledError as error:
+            _drop_calls(error)
             call.cancel()
             if not _task_is_cancelled():
                 raise CallFailed(grpc.StatusCode.CANCELLED, "the stream was cancelled") from None
             raise
+        finally:
+            del call
 
     async def done_writing(self) -> None:
         try:
@@ -418,7 +430,14 @@ def _task_is_cancelled() -> bool:
     return task is not None and task.cancelling() > 0
 
 
+def _drop_calls(error: BaseException) -> None:
+    """Removes an error's traceback through grpc.aio, and the errors that preceded it there."""
+    error.__traceback__ = None
+    error.__context__ = None
+
+
 def _failure(error: grpc.aio.AioRpcError) -> CallFailed:
+    _drop_calls(error)
     return CallFailed(error.code(), error.details() or "", _pairs(error.trailing_metadata()))
 
 
