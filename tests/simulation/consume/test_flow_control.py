@@ -63,7 +63,8 @@ async def test_a_flood_yields_to_deliveries_only_on_busy_nodes(cluster, *, kind)
     flood = kind(cluster)
     await flood.open()
     async with running(flood.publish(), flood.consume()):
-        published, consumed = await rates(flood, 1.5)
+        # Messages move in bursts of hundreds, so one more or less must not decide the ratio.
+        published, consumed = await rates(flood, 3)
         assert published > 1.5 * consumed > 0
         assert not delayed(cluster)
 
