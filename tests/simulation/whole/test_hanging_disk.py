@@ -57,6 +57,7 @@ def test_a_hanging_disk_costs_at_most_a_second_more_than_a_frozen_node(
 ):
     frozen = longest_waits_s(disk_faults.blocked_event_loop, role, workers, seed)[protocol]
     hanging = longest_waits_s(disk_faults.hanging_flushes, role, workers, seed)[protocol]
+    assert {"publish", "delivery", "acknowledge", "declare"} <= set(hanging)
     assert max(hanging.values()) < FAULT_S - 2
     for steps in ACTIVITIES:
         assert max(map(hanging.get, steps)) <= max(map(frozen.get, steps)) + 1.0, steps
