@@ -14,7 +14,7 @@ from quorumq.arguments import ArgumentTypeError
 Value = object  # bytes, str, None, or anything that Pydantic can write as JSON
 Decoder = Callable[[bytes | None], object]
 
-JSON_EXTRA_HINT = "JSON needs Pydantic 2.8 or later; install it, or quorumq with the extra `json`"
+JSON_EXTRA_HINT = "JSON needs Pydantic 2.12 or later; install it, or quorumq with the extra `json`"
 
 
 class InvalidBody(ValueError):
