@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import subprocess
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
@@ -16,6 +17,7 @@ from bench.compare.processes import spawned
 from node.local_node import free_ports
 from tests.activemq.stomp.peer import peers
 from tests.integration import drains
+from tests.integration.proxies import Proxy
 from tests.kafka.java_tools import JAVA
 from tests.operations.programs import CACHE
 
@@ -160,3 +162,26 @@ async def test_a_text_with_the_end_of_a_frame_stays(cluster, client, tmp_path, n
         assert await jms(url, "show", [queue]) == [cut]
         await client.mirrors.delete_mirror(f"{name}-stomp")
     assert await jms(cluster.nodes[1].openwire_url, "show", [queue]) == [whole]
+
+
+class LateAdvisories(Proxy):
+    """Plays a busy ActiveMQ, whose receipts can overtake its first advisory by seconds."""
+
+    async def _pass(self, reader, writer):
+        while data := await reader.read(65_536):
+            for frame in re.split(rb"(?<=\0\n)", data):
+                if frame.startswith(b"MESSAGE") and b"ActiveMQ.Advisory" in frame:
+                    asyncio.get_running_loop().call_later(4, writer.write, frame)
+                else:
+                    writer.write(frame)
+
+
+async def test_a_slow_source_is_not_taken_for_empty(client, tmp_path, name) -> None:
+    ports = free_ports(2)
+    endpoint = f"127.0.0.1:{ports[1]}"
+    async with activemq(tmp_path, ports), LateAdvisories(endpoint) as proxy:
+        with sender(endpoint, name) as send:
+            send(0)
+        await client.mirrors.create_mirror(name, f"stomp://{proxy.endpoint}", drain=True)
+        await drains.reaches(client, name, 1)
+        await client.mirrors.delete_mirror(name)

@@ -32,7 +32,9 @@ from node.protocols.sources.drains.transport import SourceConnection
 from quorumq.v1.mirrors_pb2 import MirrorPlanItem
 
 BROWSED_MAX = 200
-ADVISORY_WAIT_S = 3.0  # for the first advisory
+# How long the first advisory may take. A busy ActiveMQ needs seconds to load the classes for the
+# very first one. Topics are listed after queues, and many brokers have none to announce.
+_ADVISORY_WAIT_S = {"Queue": 15.0, "Topic": 3.0}
 _BROWSERS_MAX = 8
 # ActiveMQ's clients generate such ids. One from another protocol need not be unique.
 _GENERATED_ID = re.compile(r"ID:.+:-?[0-9]+:-?[0-9]+:[0-9]+")
@@ -55,11 +57,11 @@ class JmsConnection[F](SourceConnection[F], QueueReader):
         return self._early.popleft() if self._early else await self.receive(wait_s)
 
     @abstractmethod
-    async def announced(self, topic: str) -> list[str]:
+    async def announced(self, topic: str, wait_s: float) -> list[str]:
         """Returns the names of the destinations that an advisory topic announces.
 
         ActiveMQ repeats them for each new subscriber, but marks no end. The first advisory of a
-        second subscriber serves as one.
+        second subscriber serves as one. The list is empty if no advisory comes within `wait_s`.
         """
 
     @abstractmethod
@@ -126,7 +128,7 @@ class Activemq(SourceBroker):
 
     async def _announced(self, kind: str) -> list[str]:
         async with self.CONNECTION.opened(self) as connection:
-            return await connection.announced(ADVISORY_PREFIX + kind)
+            return await connection.announced(ADVISORY_PREFIX + kind, _ADVISORY_WAIT_S[kind])
 
     async def _examined(self, queue: SourceQueue) -> SourceQueue:
         """Browses the first messages of a queue, to count them and to find one that blocks it."""

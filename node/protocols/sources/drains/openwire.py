@@ -30,12 +30,7 @@ from node.protocols.activemq.openwire.message_codec import (
 from node.protocols.activemq.openwire.message_content import decoding_steps
 from node.protocols.activemq.openwire.negotiation import INACTIVITY_MS_MAX, WireFormat, negotiate
 from node.protocols.sources.drains.driver import DrainDriver
-from node.protocols.sources.drains.jms import (
-    ADVISORY_WAIT_S,
-    Activemq,
-    JmsConnection,
-    taken_message,
-)
+from node.protocols.sources.drains.jms import Activemq, JmsConnection, taken_message
 from node.protocols.sources.drains.model import TakenMessage
 from node.protocols.sources.drains.transport import ANSWER_S
 from quorumq import __version__
@@ -59,16 +54,14 @@ class _OpenWireConnection(JmsConnection[c.Structure]):
     def _consumer(self) -> c.ConsumerId:
         return c.ConsumerId(self._id, 1, 1)
 
-    async def announced(self, topic: str) -> list[str]:
+    async def announced(self, topic: str, wait_s: float) -> list[str]:
         """Returns the names of the destinations that an advisory topic announces."""
         consumer = c.OpenConsumer(destination=c.WireTopic(topic), prefetch=_ADVISORY_PREFETCH)
         await self._subscribe(consumer)
         # The first advisory for a second consumer marks the end of the list.
         await self._call(replace(consumer, consumer=c.ConsumerId(self._id, 1, 2)))
         exists_by_name: dict[str, bool] = {}
-        while dispatch := await self._next_dispatch(
-            ANSWER_S if exists_by_name else ADVISORY_WAIT_S
-        ):
+        while dispatch := await self._next_dispatch(ANSWER_S if exists_by_name else wait_s):
             if dispatch.consumer != self._consumer:
                 break
             info = dispatch.message and dispatch.message.structure

@@ -38,12 +38,7 @@ from node.protocols.activemq.stomp.messages import message_of
 from node.protocols.activemq.stomp.names import DestinationNames
 from node.protocols.activemq.stomp.parser import FrameParser
 from node.protocols.sources.drains.driver import DrainDriver
-from node.protocols.sources.drains.jms import (
-    ADVISORY_WAIT_S,
-    Activemq,
-    JmsConnection,
-    taken_message,
-)
+from node.protocols.sources.drains.jms import Activemq, JmsConnection, taken_message
 from node.protocols.sources.drains.model import TakenMessage
 from node.protocols.sources.drains.transport import ANSWER_S, HEARTBEAT_S
 from quorumq.channel import CLUSTER_ID_HEADER
@@ -84,7 +79,7 @@ class _StompConnection(JmsConnection[Frame]):
     def _marked(self, name: str) -> str:
         return f"{name}-{self._mark}"
 
-    async def announced(self, topic: str) -> list[str]:
+    async def announced(self, topic: str, wait_s: float) -> list[str]:
         """Lists destinations. ActiveMQ replays its advisories to each subscriber but marks no end,
         so the first advisory for a second subscriber ends the list."""
         headers = {"destination": f"/topic/{topic}", "transformation": "jms-advisory-xml"}
@@ -92,7 +87,7 @@ class _StompConnection(JmsConnection[Frame]):
         try:
             for subscription in ("first", "second"):
                 await self._call("SUBSCRIBE", {"id": self._marked(subscription), **headers})
-            while frame := await self._next(ANSWER_S if exists_by_name else ADVISORY_WAIT_S):
+            while frame := await self._next(ANSWER_S if exists_by_name else wait_s):
                 if frame.headers.get("subscription") == self._marked("second"):
                     break
                 advisory = _ADVISORY.search(frame.body.decode(errors="replace"))
