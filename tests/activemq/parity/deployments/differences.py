@@ -7,12 +7,20 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from dataclasses import replace
 
 from tests.activemq.parity.deployments import steps as s
 
 # Only the presence of these is compared, because they hold a time or a broker's own words.
 _VARIABLE = ("expires", "timestamp", "originalExpiration", "dlqDeliveryFailureCause")
 _OVERRIDES = ("JMSPriority", "JMSDeliveryMode")
+
+
+def comparable(reader: s.Subscribe) -> s.Subscribe:
+    """ActiveMQ ignores the filters in an AMQP 1.0 address, and delivers what they exclude."""
+    ignored = ("selector", "noLocal") if reader.protocol == s.QPID else ()
+    options = {name: value for name, value in reader.options.items() if name not in ignored}
+    return replace(reader, options=options)
 
 
 def knows_what_was_seen(reader: s.Subscribe, sends: list[s.Send]) -> bool:

@@ -140,6 +140,7 @@ class Player:
             time.sleep(2 * s.BRIEF_MS / 1000)
 
     def _subscribe(self, step: s.Subscribe) -> None:
+        step = differences.comparable(step)
         rivals = self._readers_of(s.named_by(step.address).intersection(s.QUEUES))
         if step.consumer in self._consumers or not all(_outranks(one, step) for one in rivals):
             return
