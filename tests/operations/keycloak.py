@@ -15,7 +15,7 @@ from node.base.tls.directory import TlsDirectory
 from node.local_node import free_ports
 from tests.operations.programs import CACHE
 
-VERSION = "26.0.8"
+VERSION = "26.7.3"
 REALM = "company"
 _START_S_MAX = 240
 # Optimizing the code would cost more time than a short run gains.
