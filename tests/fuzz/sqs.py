@@ -26,6 +26,7 @@ _ATTRIBUTES = {
     "a": {"DataType": "Number.int", "StringValue": "-12"},
     "b": {"DataType": "Number", "StringValue": "0.5"},
     "quorumq-c": {"DataType": "Binary", "BinaryValue": "AP8="},
+    "x-quorumq-exchange": {"DataType": "Binary", "BinaryValue": "AP8="},
 }
 _QUEUE_ATTRIBUTES = {
     "DelaySeconds": "5",
