@@ -6,6 +6,7 @@ public `RecordBatch` message: what a consumer parses must agree with what the no
 
 from __future__ import annotations
 
+import re
 import zlib
 from collections.abc import Sequence
 
@@ -15,6 +16,7 @@ from node.base.records import batches
 from node.base.records.compression import decompressed
 from node.base.records.ingest import (
     ADAPTED_PRIORITY_MAX,
+    DELAY_HEADER,
     FEATURES,
     NUMBER_MAX,
     PRIORITY_MAX,
@@ -48,13 +50,20 @@ def check_batch(data: bytes) -> bool:
     placed: dict[int, pb.Record] = {}
     for share, accepted in zip(shares, accepted_shares, strict=True):
         if accepted is None:
-            # One record of a protocol adapter permits the higher priorities in its whole batch.
-            assert any(record.protocol_data for record in records), "a valid share was refused"
-            assert _refusal(bytes(share.batch)).message.startswith("priority is not within")
+            # One record permits the higher priorities or longer delays in its whole batch.
+            is_wide = _is_adapted(data) or DELAY_HEADER.encode() in decompressed(data)
+            assert is_wide, "a valid share was refused"
+            message = _refusal(bytes(share.batch)).message
+            assert re.match(r"(priority|delay_ms|ttl_ms) is not within", message)
             return True
         placed |= dict(zip(share.request_indexes, accepted, strict=True))
     assert placed == dict(enumerate(records))
     return True
+
+
+def _is_adapted(data: bytes) -> bool:
+    """Any producer may set `protocol_data`, so a value counts even if a later one replaces it."""
+    return any(wire.MergedRecordBatch.FromString(decompressed(data)).records.records.protocol_data)
 
 
 def _refusal(data: bytes) -> BatchRefused:
@@ -88,7 +97,7 @@ def _check_ingest(data: bytes) -> list[pb.Record] | None:
     records = _records(data)
     assert append.record_count == len(records) > 0
     assert [record.dedup_id.encode() for record in records] == (dedup_ids or [b""] * len(records))
-    is_adapted = any(record.protocol_data for record in records)
+    is_adapted = _is_adapted(data)
     for record in records:
         assert record.priority <= (ADAPTED_PRIORITY_MAX if is_adapted else PRIORITY_MAX)
         _check_record(record, append)
