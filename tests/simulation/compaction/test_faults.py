@@ -31,6 +31,11 @@ def compaction_state(local) -> tuple:
     return machine.compacted.bits(0, machine.next_offset), machine.compacted.above(0)
 
 
+def stored_bytes(log) -> int:
+    """Reads the entries, because `log_bytes` is only an estimate after a restart."""
+    return sum(entry.size for entry in map(log.entry, range(1, log.last_index + 1)) if entry)
+
+
 @pytest.mark.longer
 @pytest.mark.parametrize("seed", range(8))
 def test_replicas_agree_after_crashes_and_catch_ups(
@@ -55,7 +60,7 @@ def test_replicas_agree_after_crashes_and_catch_ups(
         assert len({compaction_state(local) for local in replicas}) == 1
         written_bytes = sum(record.ByteSize() for record in topic.written)
         await cluster.until(
-            lambda: all(local.log.log_bytes < written_bytes // 3 for local in replicas),
+            lambda: all(stored_bytes(local.log) < written_bytes // 3 for local in replicas),
             "short logs",
         )
         for node in cluster.nodes.values():
