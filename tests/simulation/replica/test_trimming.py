@@ -99,6 +99,8 @@ async def test_settlements_leave_the_log_though_a_record_before_them_stays(clust
             if number > 1:  # the first one stays leased
                 await consumer.ack(consumer.received[-1])
             if number == 100:
+                # A power cut can keep a checkpoint, but lose the deletions that follow it.
+                await cluster.nodes[2].engine.sync()
                 await cluster.nodes[2].crash()
                 cluster.nodes[2].start()
     group_id = reading_harness.group_of(cluster)
