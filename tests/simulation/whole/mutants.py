@@ -21,7 +21,9 @@ class Mutant:
             tree = ast.parse(textwrap.dedent(inspect.getsource(function)))
             tree.body[0].body[:0] = ast.parse(statement).body
             constants = compile(tree, f"<mutant of {target}>", "exec").co_consts
-            patch.setattr(function, "__code__", next(filter(inspect.iscode, constants)))
+            # The annotations are compiled into a function too.
+            codes = {code.co_name: code for code in filter(inspect.iscode, constants)}
+            patch.setattr(function, "__code__", codes[function.__name__])
 
 
 MUTANTS = {

@@ -1,5 +1,6 @@
 """Checks that the simulation leaves out no feature or operation, and detects planted bugs."""
 
+import inspect
 import pkgutil
 import re
 from pathlib import Path
@@ -49,9 +50,13 @@ def test_a_pair_is_reached_only_if_both_features_have_acted_on_one_resource():
     assert ("schedules", "workers") in pairs.reached(world)
 
 
-def test_every_mutant_still_has_its_target():
+def test_every_mutant_keeps_the_signatures_of_its_targets():
     for mutant in MUTANTS.values():
-        assert all(map(pkgutil.resolve_name, mutant.statements))
+        functions = list(map(pkgutil.resolve_name, mutant.statements))
+        before = [inspect.getargs(one.__code__) for one in functions]
+        with pytest.MonkeyPatch.context() as patch:
+            mutant.plant(patch)
+            assert [inspect.getargs(one.__code__) for one in functions] == before
 
 
 @pytest.mark.exhaustive
