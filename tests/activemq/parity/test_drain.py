@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import subprocess
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -15,6 +15,7 @@ from bench.compare.activemq_server import install_activemq
 from bench.compare.install import install_once
 from bench.compare.processes import spawned
 from node.local_node import free_ports
+from quorumq.v1.mirrors_pb2 import MIRROR_STATE_PROMOTED
 from tests.activemq.stomp.peer import peers
 from tests.integration import drains
 from tests.integration.proxies import Proxy
@@ -185,3 +186,55 @@ async def test_a_slow_source_is_not_taken_for_empty(client, tmp_path, name) -> N
         await client.mirrors.create_mirror(name, f"stomp://{proxy.endpoint}", drain=True)
         await drains.reaches(client, name, 1)
         await client.mirrors.delete_mirror(name)
+
+
+class StalledAdvisories(Proxy):
+    """Plays an ActiveMQ that stops after the first advisory for the queues named `stalled-*`."""
+
+    is_stalling = False
+    stalls = 0
+
+    async def _pass(self, reader, writer):
+        advisories = 0
+        while frame := await self._next_frame(reader):
+            is_advisory = b"ActiveMQ.Advisory" in frame and b"stalled-" in frame
+            advisories += is_advisory
+            if self.is_stalling and is_advisory and advisories > 1:
+                self.stalls += 1
+            else:
+                writer.write(frame)
+        writer.close()
+
+    async def _next_frame(self, reader):
+        with suppress(OSError, asyncio.IncompleteReadError):
+            first = await reader.readexactly(1)
+            if first == b"\n":  # a heartbeat or the end of a frame in STOMP
+                return first
+            if first != b"\0":  # a STOMP command
+                return first + await reader.readuntil(b"\0")
+            size = first + await reader.readexactly(3)
+            return size + await reader.readexactly(int.from_bytes(size))
+        return b""
+
+
+@pytest.mark.parametrize("scheme", SCHEMES)
+async def test_a_promotion_waits_for_the_whole_list_of_queues(client, tmp_path, name, scheme):
+    ports = free_ports(2)
+    endpoints = {one: f"127.0.0.1:{port}" for one, port in zip(SCHEMES, ports, strict=True)}
+    queues = [f"stalled-{name}-{number}" for number in range(2)]
+    async with activemq(tmp_path, ports), StalledAdvisories(endpoints[scheme]) as proxy:
+        for queue in queues:
+            with sender(endpoints["stomp"], queue) as send:
+                send(0)
+        await client.mirrors.create_mirror(name, f"{scheme}://{proxy.endpoint}", drain=True)
+        for queue in queues:
+            await drains.reaches(client, queue, 1)
+
+        proxy.is_stalling = True
+        await drains.mirror_when(client, name, lambda _: proxy.stalls)
+        await client.mirrors.promote_mirror(name)
+        mirror = await drains.problem(client, name, "has not finished listing")
+        assert mirror.state != MIRROR_STATE_PROMOTED
+
+        proxy.is_stalling = False
+        await drains.mirror_when(client, name, lambda one: one.state == MIRROR_STATE_PROMOTED)

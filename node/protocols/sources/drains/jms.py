@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager
 from functools import cached_property
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 from node.api.mirrors.queue_sink import UnstorableMessage, own_context
 from node.api.mirrors.sources import SourceError
@@ -28,7 +28,7 @@ from node.protocols.activemq.destinations.naming import SCHEDULER, members_of
 from node.protocols.activemq.destinations.records import record_of
 from node.protocols.activemq.destinations.targets import SendTargets
 from node.protocols.sources.drains.model import QueueReader, SourceBroker, SourceQueue, TakenMessage
-from node.protocols.sources.drains.transport import SourceConnection
+from node.protocols.sources.drains.transport import ANSWER_S, SourceConnection
 from quorumq.v1.mirrors_pb2 import MirrorPlanItem
 
 BROWSED_MAX = 200
@@ -38,6 +38,14 @@ _ADVISORY_WAIT_S = {"Queue": 15.0, "Topic": 3.0}
 _BROWSERS_MAX = 8
 # ActiveMQ's clients generate such ids. One from another protocol need not be unique.
 _GENERATED_ID = re.compile(r"ID:.+:-?[0-9]+:-?[0-9]+:[0-9]+")
+
+
+class Advisory(NamedTuple):
+    """Announces that a destination has been added or removed."""
+
+    name: str
+    is_added: bool
+    is_for_second_subscriber: bool
 
 
 class JmsConnection[F](SourceConnection[F], QueueReader):
@@ -56,13 +64,29 @@ class JmsConnection[F](SourceConnection[F], QueueReader):
     async def _next(self, wait_s: float) -> F | None:
         return self._early.popleft() if self._early else await self.receive(wait_s)
 
-    @abstractmethod
     async def announced(self, topic: str, wait_s: float) -> list[str]:
         """Returns the names of the destinations that an advisory topic announces.
 
         ActiveMQ repeats them for each new subscriber, but marks no end. The first advisory of a
         second subscriber serves as one. The list is empty if no advisory comes within `wait_s`.
         """
+        await self._subscribe_twice(topic)
+        advisory = await self._next_advisory(wait_s)
+        if advisory is None:
+            return []
+        exists_by_name: dict[str, bool] = {}
+        while not advisory.is_for_second_subscriber:
+            exists_by_name[advisory.name] = advisory.is_added
+            advisory = await self._next_advisory(ANSWER_S)
+            if advisory is None:
+                raise SourceError("the source has not finished listing its destinations")
+        return [name for name, exists in exists_by_name.items() if exists]
+
+    @abstractmethod
+    async def _subscribe_twice(self, topic: str) -> None: ...
+
+    @abstractmethod
+    async def _next_advisory(self, wait_s: float) -> Advisory | None: ...
 
     @abstractmethod
     async def browse(self, queue: str, count: int) -> list[str]:
@@ -128,7 +152,10 @@ class Activemq(SourceBroker):
 
     async def _announced(self, kind: str) -> list[str]:
         async with self.CONNECTION.opened(self) as connection:
-            return await connection.announced(ADVISORY_PREFIX + kind, _ADVISORY_WAIT_S[kind])
+            try:
+                return await connection.announced(ADVISORY_PREFIX + kind, _ADVISORY_WAIT_S[kind])
+            except SourceError as error:
+                raise SourceError(f"{error}; name the queues in the option `queues`") from None
 
     async def _examined(self, queue: SourceQueue) -> SourceQueue:
         """Browses the first messages of a queue, to count them and to find one that blocks it."""

@@ -30,9 +30,8 @@ from node.protocols.activemq.openwire.message_codec import (
 from node.protocols.activemq.openwire.message_content import decoding_steps
 from node.protocols.activemq.openwire.negotiation import INACTIVITY_MS_MAX, WireFormat, negotiate
 from node.protocols.sources.drains.driver import DrainDriver
-from node.protocols.sources.drains.jms import Activemq, JmsConnection, taken_message
+from node.protocols.sources.drains.jms import Activemq, Advisory, JmsConnection, taken_message
 from node.protocols.sources.drains.model import TakenMessage
-from node.protocols.sources.drains.transport import ANSWER_S
 from quorumq import __version__
 
 _ADVISORY_PREFETCH = 32_766
@@ -54,20 +53,21 @@ class _OpenWireConnection(JmsConnection[c.Structure]):
     def _consumer(self) -> c.ConsumerId:
         return c.ConsumerId(self._id, 1, 1)
 
-    async def announced(self, topic: str, wait_s: float) -> list[str]:
-        """Returns the names of the destinations that an advisory topic announces."""
+    async def _subscribe_twice(self, topic: str) -> None:
         consumer = c.OpenConsumer(destination=c.WireTopic(topic), prefetch=_ADVISORY_PREFETCH)
         await self._subscribe(consumer)
-        # The first advisory for a second consumer marks the end of the list.
         await self._call(replace(consumer, consumer=c.ConsumerId(self._id, 1, 2)))
-        exists_by_name: dict[str, bool] = {}
-        while dispatch := await self._next_dispatch(ANSWER_S if exists_by_name else wait_s):
-            if dispatch.consumer != self._consumer:
-                break
+
+    async def _next_advisory(self, wait_s: float) -> Advisory | None:
+        while dispatch := await self._next_dispatch(wait_s):
             info = dispatch.message and dispatch.message.structure
             if isinstance(info, c.DestinationInfo) and info.destination:
-                exists_by_name[info.destination.name or ""] = info.change == c.DestinationChange.ADD
-        return [name for name, exists in exists_by_name.items() if exists]
+                return Advisory(
+                    name=info.destination.name or "",
+                    is_added=info.change == c.DestinationChange.ADD,
+                    is_for_second_subscriber=dispatch.consumer != self._consumer,
+                )
+        return None
 
     async def browse(self, queue: str, count: int) -> list[str]:
         """Returns the blocker, or an empty string, for each of the first `count` messages."""

@@ -38,9 +38,9 @@ from node.protocols.activemq.stomp.messages import message_of
 from node.protocols.activemq.stomp.names import DestinationNames
 from node.protocols.activemq.stomp.parser import FrameParser
 from node.protocols.sources.drains.driver import DrainDriver
-from node.protocols.sources.drains.jms import Activemq, JmsConnection, taken_message
+from node.protocols.sources.drains.jms import Activemq, Advisory, JmsConnection, taken_message
 from node.protocols.sources.drains.model import TakenMessage
-from node.protocols.sources.drains.transport import ANSWER_S, HEARTBEAT_S
+from node.protocols.sources.drains.transport import HEARTBEAT_S
 from quorumq.channel import CLUSTER_ID_HEADER
 
 _COMMANDS = {name: name for name in ("CONNECTED", "MESSAGE", "RECEIPT", "ERROR")}
@@ -79,25 +79,23 @@ class _StompConnection(JmsConnection[Frame]):
     def _marked(self, name: str) -> str:
         return f"{name}-{self._mark}"
 
-    async def announced(self, topic: str, wait_s: float) -> list[str]:
-        """Lists destinations. ActiveMQ replays its advisories to each subscriber but marks no end,
-        so the first advisory for a second subscriber ends the list."""
+    async def _subscribe_twice(self, topic: str) -> None:
         headers = {"destination": f"/topic/{topic}", "transformation": "jms-advisory-xml"}
-        exists_by_name: dict[str, bool] = {}
-        try:
-            for subscription in ("first", "second"):
-                await self._call("SUBSCRIBE", {"id": self._marked(subscription), **headers})
-            while frame := await self._next(ANSWER_S if exists_by_name else wait_s):
-                if frame.headers.get("subscription") == self._marked("second"):
-                    break
-                advisory = _ADVISORY.search(frame.body.decode(errors="replace"))
-                if advisory is None:
-                    raise SourceError("the source's advisories are unreadable")
-                is_added = advisory["operation"] == "0"
-                exists_by_name[html.unescape(advisory["name"])] = is_added
-        except SourceError as error:
-            raise SourceError(f"{error}; name the queues in the option `queues`") from None
-        return [name for name, exists in exists_by_name.items() if exists]
+        for subscription in ("first", "second"):
+            await self._call("SUBSCRIBE", {"id": self._marked(subscription), **headers})
+
+    async def _next_advisory(self, wait_s: float) -> Advisory | None:
+        frame = await self._next(wait_s)
+        if frame is None:
+            return None
+        fields = _ADVISORY.search(frame.body.decode(errors="replace"))
+        if fields is None:
+            raise SourceError("the source's advisories are unreadable")
+        return Advisory(
+            name=html.unescape(fields["name"]),
+            is_added=fields["operation"] == "0",
+            is_for_second_subscriber=frame.headers.get("subscription") == self._marked("second"),
+        )
 
     async def browse(self, queue: str, count: int) -> list[str]:
         if count > 1:  # `is_empty` asks for one message, and groups do not matter to it.
