@@ -16,6 +16,7 @@ from node.base.records.extra_keys import ExtraKeys as ExtraKeys
 from node.base.records.extra_keys import add_extra_keys as add_extra_keys
 from node.base.records.groups import GROUP_HEADER
 from node.base.records.headers import EXTRA_KEYS_HEADER as EXTRA_KEYS_HEADER
+from node.base.records.headers import is_broker_header as is_broker_header
 from node.base.records.headers import names_sns_topic as names_sns_topic
 from node.base.records.ingest import ADAPTED_PRIORITY_MAX as ADAPTED_PRIORITY_MAX
 from node.base.records.ingest import CODEC_ZSTD as CODEC_ZSTD

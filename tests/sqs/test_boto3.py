@@ -30,6 +30,7 @@ ATTRIBUTES = {
     "text": {"DataType": "String", "StringValue": "grün & <blau>"},
     "Price": {"DataType": "Number.euro", "StringValue": "12.5"},
     "image": {"DataType": "Binary.png", "BinaryValue": b"\x00\xff\n"},
+    "x-quorumq-exchange": {"DataType": "Binary", "BinaryValue": b"a header of the broker"},
 }
 
 

@@ -88,6 +88,7 @@ def test_a_message_keeps_its_text_and_attributes_in_both_forms(sns, nodes, name)
         "price": {"DataType": "Number", "StringValue": "12.5"},
         "sizes": {"DataType": "String.Array", "StringValue": '["s", 1]'},
         "image": {"DataType": "Binary", "BinaryValue": b"\x00\xff\n"},
+        "x-quorumq-exchange": {"DataType": "String", "StringValue": "a header of the broker"},
     }
     sent = sns.publish(TopicArn=topic, Message=TEXT, Subject="<&>", MessageAttributes=attributes)
 
@@ -105,6 +106,7 @@ def test_a_message_keeps_its_text_and_attributes_in_both_forms(sns, nodes, name)
             "price": {"Type": "Number", "Value": "12.5"},
             "sizes": {"Type": "String.Array", "Value": '["s", 1]'},
             "image": {"Type": "Binary", "Value": "AP8K"},
+            "x-quorumq-exchange": {"Type": "String", "Value": "a header of the broker"},
         },
     }
     envelope = json.loads(message["Body"])

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import lru_cache
 
-from node.base.records.ingest import HEADERS_MAX
+from node.base.records.ingest import HEADERS_MAX, RESERVED_PREFIX
 from quorumq.v1.records_pb2 import HEADER_TYPE_BYTES, HEADER_TYPE_STRING, Header, Record
 
 # A record without this header came through the default exchange, or through none.
@@ -13,6 +13,10 @@ EXCHANGE_HEADER = "x-quorumq-exchange"
 EXTRA_KEYS_HEADER = "x-quorumq-routing-keys"  # See extra_keys.py.
 _BROKER_PREFIX = "x-quorumq-"
 _HEADERS_MAX = HEADERS_MAX - 50  # A record that keeps returning must leave room for the broker's.
+
+
+def is_broker_header(name: str) -> bool:
+    return name.startswith((RESERVED_PREFIX, _BROKER_PREFIX))
 
 
 def remove_headers(record: Record, matches: Callable[[str], bool]) -> None:

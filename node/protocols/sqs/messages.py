@@ -32,7 +32,13 @@ from urllib.parse import quote_from_bytes
 
 import orjson
 
-from node.api.records import WireProtocol, names_sns_topic, payload_of, protocol_data
+from node.api.records import (
+    WireProtocol,
+    is_broker_header,
+    names_sns_topic,
+    payload_of,
+    protocol_data,
+)
 from node.base.work.steps import STEP_BYTES, Steps, append_parts, pass_over
 from node.protocols.sqs.errors import NOT_TEXT, SqsError, invalid_value
 from node.protocols.sqs.identifiers import UUID_BYTES
@@ -60,7 +66,6 @@ _DETAILS_AT = len(_FORMAT) + UUID_BYTES
 _DETAILS_BYTES_MAX = 3 << 20  # Escaping can double the size of a message's attributes.
 _KEY_BYTES_MAX = 16 << 10
 _CONTROL_BYTES = bytes(byte for byte in range(32) if NOT_TEXT.match(chr(byte)))
-_BROKER_PREFIXES = ("quorumq-", "x-quorumq-")
 _DEAD_LETTER_PREFIX = "quorumq-dead-letter-"
 _HEADER_NAME_BYTES_MAX = 200
 _INTEGER = re.compile(rb"0|-?[1-9][0-9]{0,18}")
@@ -106,7 +111,7 @@ def to_record(message: SqsMessage, *, sent_at_ms: int, is_fifo: bool) -> pb.Reco
     record = pb.Record(value=message.body, timestamp_ms=sent_at_ms)
     details: dict[str, Any] = {}
     for name, attribute in message.attributes.items():
-        if len(name.encode()) > _HEADER_NAME_BYTES_MAX or name.startswith(_BROKER_PREFIXES):
+        if len(name.encode()) > _HEADER_NAME_BYTES_MAX or is_broker_header(name):
             details.setdefault("a", {})[name] = attribute.on_wire()
             continue
         header_type, value, implied_type = _header_of(attribute)

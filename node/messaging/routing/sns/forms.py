@@ -21,7 +21,7 @@ from functools import cached_property, lru_cache
 from typing import Any, NamedTuple
 
 from node.base.filters.sns_policy import FilteredMessage
-from node.base.records.headers import remove_headers, sns_topic_field
+from node.base.records.headers import is_broker_header, remove_headers, sns_topic_field
 from node.base.records.ingest import BYTES_LIMIT
 from node.base.work.steps import Steps, pass_over, slices
 from node.messaging.queues.replicated.directory import NamedQueue
@@ -40,7 +40,6 @@ _DETAILS_BYTES_MAX = 3 << 20  # Escaping can double the size of a message's attr
 _DETAILS_CONTAINERS_MAX = 128 << 10  # These take most of the time to parse.
 _KEPT_DETAILS = ("s", "d", "x")  # The others describe attributes, which an envelope contains.
 _TENANT_HEADER = "AWS.MessageGroupId"
-_BROKER_PREFIXES = ("quorumq-", "x-quorumq-")
 _NUMBER_FORMATS = {
     pb.HEADER_TYPE_INT64: ">q",
     pb.HEADER_TYPE_TIMESTAMP_MS: ">q",
@@ -289,7 +288,7 @@ def _text_or_bytes(data: bytes) -> str | bytes:
 
 
 def _is_attribute(header_name: str) -> bool:
-    return header_name != _TENANT_HEADER and not header_name.startswith(_BROKER_PREFIXES)
+    return header_name != _TENANT_HEADER and not is_broker_header(header_name)
 
 
 def _details_of(record: pb.Record) -> dict[str, Any]:
