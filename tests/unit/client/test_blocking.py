@@ -63,6 +63,7 @@ def produce(client: BlockingClient, count: int) -> None:
 def test_start_returns_the_blocking_object(client):
     for one in (client.producer("t"), client.reader("t"), client.consumer("t", "q")):
         assert one.start() is one
+        one.close()  # After the fixture has closed the broker, this would wait for a timeout.
 
 
 def test_the_longest_retry_delay_can_be_a_timedelta(client):

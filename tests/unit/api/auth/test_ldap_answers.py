@@ -83,6 +83,8 @@ async def groups_from(directory, settings):
             return (await provider.log_in(Password("alice", "secret"), print)).groups
         except LoginDenied, ProviderFailed:
             return None
+        finally:
+            server.close_clients()  # The exit would wait until the idle connection expires.
 
 
 @pytest.fixture(autouse=True)
