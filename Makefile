@@ -182,8 +182,9 @@ lint-programs: adapters ## Lint the console, those libraries and the suites' cli
 	$(call in_libraries,lint)
 	for suite in sqs kafka amqp amqp10 redis activemq mqtt; do $(MAKE) --no-print-directory -C tests/$$suite lint programs || exit; done
 
+# For Go's race detector, the standard library and all dependencies are compiled a second time.
 test-clients: setup ## Unit-test the Go, Java and TypeScript libraries (needs their toolchains)
-	$(call in_libraries,test)
+	$(call in_libraries,test $(if $(EXHAUSTIVE),,TEST_FLAGS=))
 
 # Some of these tests are bound by the CPU and have deadlines, so nothing else may run beside them.
 test-languages: CLUSTERS = 2

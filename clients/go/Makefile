@@ -21,8 +21,9 @@ lint:
 	@rm -rf build/_generated && $(call generate_into,build/_generated)
 	@diff -r -x doc.go quorumqv1 build/_generated/quorumqv1 || { echo "quorumqv1 is stale: run make generate"; exit 1; }
 
+TEST_FLAGS ?= -race
 test:
-	go test -race ./...
+	go test $(TEST_FLAGS) ./...
 
 format:
 	gofmt -w .

@@ -15,6 +15,7 @@ from aio_pika.exceptions import DeliveryError
 from aio_pika.patterns import JsonRPC
 
 from tests.amqp.test_pika import KEYS, ROUTES
+from tests.tiers import tiered
 
 
 @pytest_asyncio.fixture(loop_scope="session")
@@ -113,7 +114,7 @@ async def test_a_robust_connection_recovers_after_its_node_restarts(cluster, url
         assert [(await inbox.get()).body for inbox in inboxes] == [b"new", b"new"]
 
 
-@pytest.mark.parametrize("no_ack", [False, True])
+@pytest.mark.parametrize("no_ack", tiered([False, True]))
 @pytest.mark.parametrize("count", [1, 3_000])
 async def test_a_queue_can_be_deleted_as_soon_as_it_is_consumed(channels, name, count, no_ack):
     """aio-pika deletes with `if_empty` by default, while acknowledgements are still in flight."""

@@ -68,6 +68,7 @@ async def test_a_late_acknowledged_task_survives_its_worker(urls, name, tmp_path
             assert result.get(PATIENCE_S) is True
 
 
+@pytest.mark.exhaustive
 async def test_quorum_queues_delay_tasks_in_the_broker(urls, channels, name, tmp_path) -> None:
     settings = {
         "task_default_queue": name,

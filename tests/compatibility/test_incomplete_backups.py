@@ -22,6 +22,7 @@ from tests.integration.command import quorumq
 from tests.simulation.backup.harness import is_release, once
 
 
+@pytest.mark.exhaustive
 @pytest.mark.timeout(180)
 async def test_verify_names_the_topic_that_an_older_command_left_out(release, tmp_path):
     old, store, newer = release("a23290fc"), tmp_path / "old", tmp_path / "new"
@@ -62,6 +63,7 @@ async def test_verify_names_the_topic_that_an_older_command_left_out(release, tm
         assert (alone.json["intact"], "was not compared" in alone.err) == (True, True)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.timeout(180)
 async def test_letters_that_older_nodes_route_during_a_backup_are_restored(release, tmp_path):
     async with (

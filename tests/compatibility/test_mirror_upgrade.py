@@ -17,6 +17,7 @@ def waits_for_upgrade(mirror) -> bool:
     return "a mirror needs quorumq 0.7.0 or later there; upgrade the source" in str(mirror)
 
 
+@pytest.mark.exhaustive
 async def test_a_queue_keeps_its_state_and_its_binding(release: Releases) -> None:
     """The source has no feed of changes, so the standby's release has copied it by other means."""
     async with (

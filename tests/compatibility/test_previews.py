@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import shlex
 
+import pytest
+
 from node.cli.framework import failures
 from node.local_cluster import LocalCluster
 from quorumq import connect
@@ -12,6 +14,7 @@ from tests.integration.command import Ended, quorumq
 from tests.integration.watching import until_none
 
 
+@pytest.mark.exhaustive
 async def test_alterations_during_an_upgrade(release: Releases) -> None:
     async with LocalCluster(3, environment=release("ef639244").environment) as cluster:
 

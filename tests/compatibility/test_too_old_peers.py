@@ -80,6 +80,7 @@ async def test_a_rolling_upgrade_is_refused_and_a_majority_upgrades_at_once(
         await check_data_survived(cluster, before)
 
 
+@pytest.mark.exhaustive
 async def test_a_new_node_does_not_join_an_old_cluster(release: Releases) -> None:
     old = release("e3a3ca73").environment
     cluster = LocalCluster(1)

@@ -36,7 +36,7 @@ def check_channels(environment):
     environment.run("python", "-m", "pytest", "--asyncio-mode=auto", "-Werror:Protobuf", folder)
 
 
-@pytest.mark.parametrize("versions", tiered(PINS, quick=2))
+@pytest.mark.parametrize("versions", tiered(PINS))
 def test_the_client(tmp_path, dist, versions):
     requirements = [*CLIENT.dependencies, *PINS[versions], "pytest-asyncio"]
     environment = Environment(tmp_path, download(requirements, tmp_path / "wheelhouse"))

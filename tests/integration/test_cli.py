@@ -145,7 +145,7 @@ async def test_a_json_document_is_whole_however_the_command_ends(
         assert process.returncode == failures.INTERRUPTED
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 async def test_output_that_nobody_takes(cluster: LocalCluster, topic: str) -> None:
     """A full disk is one line. A reader that has gone, as `head` does, is no trouble. Neither costs
     a queue its records."""
@@ -263,7 +263,7 @@ async def test_a_cluster_that_is_not_healthy(cluster: LocalCluster) -> None:
     assert any(problem.startswith("node 2 is down: ") for problem in told["problems"])
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 async def test_without_a_majority_one_can_read_and_nothing_is_stored_within_the_time_given(
     cluster: LocalCluster, topic: str
 ) -> None:

@@ -248,6 +248,7 @@ async def test_a_record_as_large_as_its_topic_allows_is_consumed(
     assert len(consumed.out) == len(value) + 1
 
 
+@pytest.mark.exhaustive
 async def test_who_waits_for_an_operation_is_told_of_an_outage(
     three_nodes: LocalCluster, topic: str
 ) -> None:

@@ -127,6 +127,7 @@ async def test_the_host_must_be_an_address_of_this_machine(
     assert "is not an address of this machine" in capsys.readouterr().err
 
 
+@pytest.mark.exhaustive
 async def test_optional_listeners_move_if_their_port_is_taken_and_can_be_disabled(
     port: int,
 ) -> None:
@@ -207,6 +208,7 @@ async def test_failover_and_restart(
         assert (await client.admin.get_record("t", 0, 0)).value == b"kept"
 
 
+@pytest.mark.exhaustive
 async def test_a_cluster_shrinks_in_one_command_and_the_advice_brings_the_node_back(
     port: int, tmp_path: Path
 ) -> None:
@@ -266,7 +268,8 @@ async def test_a_restart_keeps_the_kafka_port(tmp_path: Path) -> None:
     assert saved.amqp
 
 
-@pytest.mark.parametrize("options", [(), pytest.param(("--secure",), marks=pytest.mark.exhaustive)])
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("options", [(), ("--secure",)])
 async def test_a_standby_takes_over_with_the_printed_command(options: tuple[str, ...]) -> None:
     port = next(
         first

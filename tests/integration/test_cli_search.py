@@ -9,6 +9,7 @@ import pytest_asyncio
 from node.cli.framework import failures
 from quorumq import connect
 from tests.integration.command import WITHIN_S, quorumq
+from tests.tiers import tiered
 
 pytestmark = pytest.mark.longer
 
@@ -69,7 +70,7 @@ async def test_only_records_with_a_differing_field_are_cancelled(single_node, cl
     assert (await quorumq(single_node, *cancel, "--yes")).code == failures.NOT_FOUND
 
 
-@pytest.mark.parametrize("is_kept", [True, False])
+@pytest.mark.parametrize("is_kept", tiered([True, False]))
 async def test_dead_letters_are_selected_by_their_bodies(single_node, client, rows, topic, is_kept):
     topic = f"{topic}-{is_kept}"
     dead = topic if is_kept else f"{topic}.dead"

@@ -38,7 +38,7 @@ async def run(cluster: LocalCluster, line: str, given: bytes = b"") -> Ended:
     return ended
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 async def test_a_file_that_takes_longer_than_the_timeout_passes_a_quota(
     secured: LocalCluster, tmp_path: Path
 ) -> None:

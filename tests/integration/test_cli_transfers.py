@@ -15,7 +15,7 @@ from tests.integration.metrics import metrics
 SIZE = 6_000_000
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 async def test_a_move_shows_its_progress_and_ends_when_the_limit_is_lifted():
     settings = {"checkpoint_entries_max": 10}
     async with (

@@ -91,6 +91,7 @@ async def test_units_and_relative_times(cluster: LocalCluster, client: Client) -
     assert moved.json == [{"partition": 0, "position": 0}]
 
 
+@pytest.mark.exhaustive
 async def test_bash_completes_names(cluster: LocalCluster, client: Client) -> None:
     for topic in ("orders", "payments"):
         await client.admin.create_topic(topic)

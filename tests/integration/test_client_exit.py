@@ -89,7 +89,7 @@ async def test_exit_sends_settlements(cluster: LocalCluster, client: Client, top
         assert [record async for record in client.admin.browse_records(topic, name)] == []
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 async def test_a_blocked_loop_is_reported(cluster: LocalCluster, client: Client) -> None:
     await asyncio.gather(
         block_the_loop(cluster, client, "queue", "session_timeout_ms", 5),

@@ -37,8 +37,8 @@ async def live(client: Client, topic: str) -> tuple[int, int]:
     return partition.stored_bytes, partition.record_count
 
 
-@pytest.mark.longer
-@pytest.mark.parametrize("node_count", [1, pytest.param(3, marks=pytest.mark.exhaustive)])
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("node_count", [1, 3])
 async def test_the_disk_follows_live_data(topic: str, node_count: int) -> None:
     """300 MiB are written and 99 % of them trimmed."""
     settings = {"retention_interval_ms": 500}

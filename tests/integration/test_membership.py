@@ -62,7 +62,7 @@ async def holders(client: Client, topic: str) -> set[int]:
     return {replica.node_id for part in told.partitions for replica in part.replicas}
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 async def test_a_node_is_added_and_another_drained(
     members: LocalCluster, client: Client, topic: str
 ) -> None:

@@ -10,13 +10,14 @@ from node.local_cluster import LocalCluster
 from quorumq import connect
 from tests.integration.namespaces import python_in_namespace
 from tests.integration.watching import until_none
+from tests.tiers import tiered
 
 pytestmark = pytest.mark.longer
 
 PASSWORD = "an-example-password"
 
 
-@pytest.mark.parametrize("workers", [1, 2])
+@pytest.mark.parametrize("workers", tiered([1, 2]))
 def test_metrics_need_a_login_and_the_probes_do_not(workers):
     program = f"import asyncio, {__name__} as test; asyncio.run(test.check_scrapers({workers}))"
     result = python_in_namespace("-c", program)

@@ -78,7 +78,7 @@ async def test_both_ends_close_a_silent_connection(cluster: LocalCluster) -> Non
             await channel.close()
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 async def test_systemd_retries_an_address_that_is_not_assigned(tmp_path: Path) -> None:
     ended = python_in_namespace("-c", SERVE_ON_MISSING_ADDRESSES, str(tmp_path))
     code = str(startup.AddressUnavailable.exit_code)
@@ -88,7 +88,7 @@ async def test_systemd_retries_an_address_that_is_not_assigned(tmp_path: Path) -
     assert code not in re.findall("RestartPreventExitStatus=(.*)", unit)[0].split()
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 async def test_a_client_follows_a_name_to_its_new_address(tmp_path: Path) -> None:
     ended = python_in_namespace("-m", "tests.integration.moving_node", str(tmp_path))
     assert ended.stdout.split() == ["0", "1"], ended.stderr

@@ -57,6 +57,7 @@ async def test_the_fixtures_serve_with_tls_and_encryption():
         await cluster.close()
 
 
+@pytest.mark.exhaustive
 async def test_the_production_check_fails_despite_a_memory_limit():
     cluster = Cluster({"nodes": 1, "settings": {"memory_limit": "1GiB"}})
     try:
@@ -75,6 +76,7 @@ async def test_the_demo_passes():
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+@pytest.mark.exhaustive
 async def test_several_workers_are_refused(tmp_path):
     result = python("-m", "node", "serve", "--node-id=1", f"--data-dir={tmp_path}", "--workers=2")
     assert result.returncode == 2

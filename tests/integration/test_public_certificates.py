@@ -209,6 +209,7 @@ async def test_an_internal_client_keeps_trusting_the_cluster_ca(cluster):
         assert await values(root, "internal") == [b"v"] * 3
 
 
+@pytest.mark.exhaustive
 async def test_a_single_node_with_workers_needs_only_the_public_pair(cluster, cas, monkeypatch):
     single = LocalCluster(1, workers=2, kafka=True, settings={"memory_limit": "2GiB"})
     node = single.nodes[1]

@@ -111,7 +111,7 @@ async def test_the_documented_examples_pass_and_tests_are_isolated(tmp_path, mon
     assert "5 passed" in run_suite(tmp_path, files)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 async def test_the_plugin_runs_a_secure_cluster_of_three_nodes(tmp_path):
     files = {"conftest.py": SECURE, "test_it.py": ISOLATION}
     assert "2 passed" in run_suite(tmp_path, files)
@@ -123,7 +123,7 @@ async def test_an_unknown_option_is_named():
         Cluster({"ampq": True})
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 async def test_definitions_are_applied_before_each_test(tmp_path, monkeypatch):
     monkeypatch.setenv("QUORUMQ_TLS", "true")  # meant for another cluster
     files = {"broker.yaml": DEFINITIONS, "test_it.py": DEFINED}

@@ -81,6 +81,7 @@ def advertised_host(context, port, server_name):
     return broker.host
 
 
+@pytest.mark.exhaustive
 async def test_kafka_clients_are_sent_to_a_name_in_the_certificate(node, tmp_path):
     ca = StandInCa(tmp_path, "root")
     files = install(tmp_path / "live", *ca.issue("*.mq.example", "mq.example", "localhost"))

@@ -98,6 +98,7 @@ async def test_an_aborted_send_is_not_stored(project, cluster, observer):
     assert await stored_values(observer) == [b"first", b"last"]
 
 
+@pytest.mark.exhaustive
 async def test_a_handler_that_blocks_the_event_loop_is_named_as_the_cause(project, cluster):
     script = """
         await (await client.producer("jobs")).sendAndWait({ value: "job" });

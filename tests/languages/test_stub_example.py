@@ -134,6 +134,7 @@ async def lead_there(cluster: LocalCluster, node_id: int, *, topics: str) -> Non
             await client.admin.transfer_leader(topic.name, 0, to_node_id=node_id)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("built_example")
 async def test_the_tests_of_an_example_pass(cluster: LocalCluster) -> None:
     async with refusing_server() as refusing:
@@ -141,6 +142,7 @@ async def test_the_tests_of_an_example_pass(cluster: LocalCluster) -> None:
         await succeeds(["go", "test", "-count=1", "-vet=off", "."], EXAMPLE, **environment)
 
 
+@pytest.mark.exhaustive
 async def test_the_go_packages_of_all_protos_can_be_imported(tmp_path: Path) -> None:
     """As they name themselves, without the prefix that the example gives them."""
     plugins = [

@@ -10,6 +10,7 @@ from node.local_cluster import LocalCluster
 from tests.logins.nodes import ROOT_TOKEN, identities, until_all_see
 from tests.logins.providers import log_in, provider_with
 from tests.logins.slapd import PASSWORD, PEOPLE, SERVICE_DN, SERVICE_PASSWORD, running_slapd
+from tests.tiers import tiered
 
 BOB = f"uid=bob,{PEOPLE}"
 NEW = "a new password"
@@ -23,7 +24,7 @@ WITHOUT_SERVICE_ACCOUNT = {
 
 @pytest.mark.parametrize(
     ("has_policy", "way"),
-    [(True, {}), (False, {}), (True, WITHOUT_SERVICE_ACCOUNT)],
+    tiered([(True, {}), (False, {}), (True, WITHOUT_SERVICE_ACCOUNT)]),
     ids=["password time", "entry time", "no service account"],
 )
 async def test_a_new_password_ends_the_logins_and_locks_nothing(tmp_path, has_policy, way):

@@ -2,6 +2,7 @@
 
 import re
 
+import pytest
 import yaml
 
 from node.local_cluster import LocalCluster
@@ -13,6 +14,7 @@ from tests.tidy.source import ROOT
 PAGE = (ROOT / "docs/clients/applications.md").read_text()
 
 
+@pytest.mark.exhaustive
 async def test_the_query_counts_the_records_that_workers_could_work_on(tmp_path):
     (resource,) = re.findall(r"```yaml\n(.*?)```", PAGE, re.DOTALL)
     (trigger,) = yaml.safe_load(resource)["spec"]["triggers"]

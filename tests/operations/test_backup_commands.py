@@ -112,6 +112,7 @@ async def test_records_acknowledged_before_a_backup_survive_load_and_leader_kill
         assert [keys.get(place) for place in places] == [key] * len(places)
 
 
+@pytest.mark.exhaustive
 async def test_a_backup_ends_while_letters_circulate_and_loses_none(cluster, client, tmp_path):
     """Jobs fail and are redriven all the time, so each exists in only one place or in transit."""
     jobs = {b"%d" % number for number in range(60)}

@@ -74,6 +74,7 @@ async def wait_for_all_queries(prometheus):
     assert waiting == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.timeout(300)
 async def test_every_query_returns_data_and_the_health_row_tells_the_truth(tmp_path):
     async with LocalCluster(secure=True) as cluster, scraping(cluster, tmp_path) as prometheus:

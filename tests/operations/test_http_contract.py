@@ -79,11 +79,9 @@ async def populate(http):
     return await http.call("settle", receipts=[leased[0]["receipt"]], action="dead_letter")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize(
-    "part",
-    [pytest.param(part, marks=() if part == "data" else pytest.mark.exhaustive) for part in PARTS],
-)
+@pytest.mark.parametrize("part", PARTS)
 async def test_generated_requests_get_documented_responses(tmp_path, part):
     paths, must_succeed = PARTS[part]
     for _, method in unary_methods():

@@ -5,6 +5,8 @@ import contextlib
 import json
 import ssl
 
+import pytest
+
 from cluster.addresses import port_of
 from node.local_cluster import LocalCluster
 from tests.integration.http_client import HttpCaller, post_head, raw_connection
@@ -66,6 +68,7 @@ async def test_slow_clients_are_disconnected_and_their_records_return():
         assert '"level": "error"' not in node.log_path.read_text()
 
 
+@pytest.mark.exhaustive
 async def test_a_topic_with_the_most_partitions_is_paged():
     async with LocalCluster(1, http=True) as cluster:
         http = HttpCaller(cluster.nodes[1], {"Quorumq-Timeout-Ms": "60000"})

@@ -16,6 +16,7 @@ def test_a_worker_runs_tasks_sent_to_another_node(cluster, nodes, name, suffix, 
     run_tasks(cluster, nodes, name + suffix, tmp_path)
 
 
+@pytest.mark.exhaustive
 async def test_a_worker_uses_tls_and_an_access_key(secure_cluster, name, monkeypatch, tmp_path):
     key = await access_key(secure_cluster, name, "admin", f"default/{name}")
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", key[0])

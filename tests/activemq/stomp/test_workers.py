@@ -88,7 +88,7 @@ async def native_selectors_and_groups(cluster: LocalCluster, client: Client) -> 
         assert [len(found) for found in owners.values()] == [1] * 12
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.timeout(300)
 async def test_schedules_selectors_and_groups_span_workers() -> None:
     async with LocalCluster(1, workers=2, activemq=True) as cluster:

@@ -21,6 +21,7 @@ from tests.integration.load import WITHIN_S
 from tests.integration.ports.clients import Amqp, Credential, Retried, Site
 from tests.integration.ports.table import PORTS, Table
 from tests.integration.watching import until_none
+from tests.tiers import tiered
 
 pytestmark = pytest.mark.longer
 
@@ -29,7 +30,7 @@ _SHORT_SILENCE = {"PYTHONPATH": f"{Path(__file__).with_name('short_silence')}:{P
 _WRITE_EVERY_S = 0.02
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="session", params=["plaintext", "TLS"])
+@pytest_asyncio.fixture(scope="module", loop_scope="session", params=tiered(["TLS", "plaintext"]))
 async def cluster(request, tmp_path_factory):
     settings = {f"{port}_connections_max".removeprefix("grpc_"): CONNECTIONS_MAX for port in PORTS}
     if request.param == "plaintext":

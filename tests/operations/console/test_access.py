@@ -127,6 +127,7 @@ async def keep_the_right(console):
     await expect(console.page.get_by_role("dialog")).to_have_count(0)
 
 
+@pytest.mark.exhaustive
 async def test_the_forms_of_access_do_what_they_say(console, client, cluster):
     await new_user(client, "alice", "consume", topic="alerts")
     await client.security.create_token("alice")
@@ -175,6 +176,7 @@ async def test_the_forms_of_access_do_what_they_say(console, client, cluster):
     assert await client.security.list_acls("al") == []
 
 
+@pytest.mark.exhaustive
 async def test_open_tabs_follow_changed_rights_and_another_user(console, client):
     for topic in ("red", "blue"):
         await client.admin.create_topic(topic, partitions=1)
@@ -208,6 +210,7 @@ async def test_open_tabs_follow_changed_rights_and_another_user(console, client)
     await expect(console.row("Topics", "red")).to_be_visible()
 
 
+@pytest.mark.exhaustive
 async def test_a_right_on_a_virtual_host_lets_its_user_create_queues_there(console, client):
     await client.routing.declare_queue("jobs", namespace=escape("store/eu"))
     await console.open("access/acls")

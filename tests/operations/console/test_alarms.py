@@ -36,6 +36,7 @@ def kafka_consumer(cluster, group, topic):
     return closing(consumer)
 
 
+@pytest.mark.exhaustive
 async def test_a_new_group_on_an_old_topic_has_no_offset(console, client, cluster):
     await client.admin.create_topic("old")
     async with client.producer("old") as producer:
@@ -88,6 +89,7 @@ async def test_a_group_that_keeps_up_has_a_rate_and_no_problem(console, client, 
     await client.admin.delete_topic("live")
 
 
+@pytest.mark.exhaustive
 async def test_a_delayed_record_has_no_age_and_hides_none(console, client):
     await client.admin.create_topic("mail")
     await client.admin.create_subscription("mail", "workers", kind="queue")
@@ -104,6 +106,7 @@ async def test_a_delayed_record_has_no_age_and_hides_none(console, client):
     await client.admin.delete_topic("mail")
 
 
+@pytest.mark.exhaustive
 async def test_a_paused_mirror_has_an_unknown_lag(console, client, cluster):
     async with LocalCluster(1) as source, connect(source.servers) as there:
         await there.admin.create_topic("copied")

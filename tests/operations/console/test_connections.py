@@ -47,6 +47,7 @@ async def amqp_consumer(node, name, on_message):
     return connection, channel
 
 
+@pytest.mark.exhaustive
 async def test_a_stuck_amqp_consumer_is_found_by_its_address_and_closed(console, cluster, client):
     held, completed = asyncio.Queue(), asyncio.Queue()
 

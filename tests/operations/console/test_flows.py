@@ -288,6 +288,7 @@ async def test_the_keyboard_reaches_a_topic_and_dialogs_return_the_focus(console
     await expect(console.page.locator("html")).to_have_attribute("data-theme", "dark")
 
 
+@pytest.mark.exhaustive
 async def test_the_overview_polls_as_the_benchmark_does_and_not_while_hidden(console):
     page = console.page
     await page.clock.install()

@@ -1,5 +1,6 @@
 """The charts show what happened before the console was opened, also after a restart."""
 
+import pytest
 from playwright.async_api import expect
 
 from tests.integration.watching import until_none
@@ -8,6 +9,7 @@ from tests.real_nodes import cluster_fixture
 cluster = cluster_fixture(1, http=True, scope="module")
 
 
+@pytest.mark.exhaustive
 async def test_a_past_backlog_is_shown_after_a_restart(console, client, cluster):
     await client.admin.create_topic("jobs")
     await client.admin.create_subscription("jobs", "workers", kind="queue")

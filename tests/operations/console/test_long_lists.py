@@ -10,6 +10,7 @@ from tests.real_nodes import cluster_fixture
 cluster = cluster_fixture(1, http=True, scope="module")
 
 
+@pytest.mark.exhaustive
 async def test_the_node_pages_and_searches_a_long_list(console, client):
     for first in range(0, 1_050, 50):
         names = [f"user-{number:04}" for number in range(first, first + 50)]

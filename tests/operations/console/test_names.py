@@ -10,6 +10,7 @@ import pytest
 from playwright.async_api import expect
 
 from tests.real_nodes import cluster_fixture
+from tests.tiers import tiered
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -89,7 +90,7 @@ async def test_a_name_is_shown_whole_and_found_as_it_is_shown(console, cluster):
     await expect(console.dialog.get_by_role("option").first).to_contain_text("shop/eu/gone")
 
 
-@pytest.mark.parametrize("vhost", ["depot/eu", "depot us"])
+@pytest.mark.parametrize("vhost", tiered(["depot/eu", "depot us"]))
 async def test_a_policy_applies_in_its_virtual_host(console, cluster, vhost):
     async with channel_in(cluster, vhost) as channel:
         await channel.declare_queue("capped", durable=True)

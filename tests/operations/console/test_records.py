@@ -107,6 +107,7 @@ async def test_dead_letters_are_listed_oldest_first(client, cluster):
     assert "only the first 6 are listed" in warning
 
 
+@pytest.mark.exhaustive
 async def test_a_search_covers_a_busy_partition_and_escaped_text(console, client):
     await client.admin.create_topic("cities", partitions=12)
     city = json.dumps({"city": "Москва"})

@@ -1,5 +1,6 @@
 """The console distinguishes the live consumers of a Redis group from those that have left."""
 
+import pytest
 from playwright.async_api import expect
 from redis.asyncio import Redis
 
@@ -8,6 +9,7 @@ from tests.real_nodes import cluster_fixture
 cluster = cluster_fixture(1, http=True, redis=True, scope="module")
 
 
+@pytest.mark.exhaustive
 async def test_a_consumer_is_present_until_it_disconnects(console, cluster):
     session = console.row("Sessions", "worker-7")
     async with Redis.from_url(cluster.nodes[1].redis_url) as redis:

@@ -87,6 +87,7 @@ async def jump(console, text, kind):
     await console.page.get_by_role("option").filter(has_text=re.compile(f"{kind}$")).first.click()
 
 
+@pytest.mark.exhaustive
 async def test_queues_keep_their_names_and_their_figures_in_view(console, client):
     for name in ("mail:outbound", LONG):
         await client.routing.declare_queue(name)

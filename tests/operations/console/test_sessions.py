@@ -79,6 +79,7 @@ async def finish_the_topic(console, name):
     await console.shows(name)
 
 
+@pytest.mark.exhaustive
 async def test_a_form_survives_the_death_of_the_node_and_a_rolling_restart(
     console, cluster, provider
 ):
@@ -149,12 +150,14 @@ async def test_a_sign_out_that_reaches_no_node_says_so(console, cluster):
     assert await statuses(cluster, cookie) == [200] * 3
 
 
+@pytest.mark.exhaustive
 async def test_the_sign_in_page_explains_a_cookie_that_has_expired(console):
     await sign_in(console)
     await console.page.context.clear_cookies()
     await console.shows("The session has ended: it has reached its time limit")
 
 
+@pytest.mark.exhaustive
 async def test_the_console_recovers_from_a_pause_of_the_node(console, cluster):
     node_id, cookie = await sign_in(console)
     await begin_a_topic(console, "typed-meanwhile")

@@ -141,7 +141,7 @@ async def test_the_history_survives_a_restart_and_never_outgrows_a_day(cluster, 
     assert len(list(rows)) == FINE.length + COARSE.length
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @recording(nodes=3, workers=2)
 async def test_every_worker_serves_the_time_during_which_a_node_was_down(cluster, client):
     await asyncio.sleep(11)

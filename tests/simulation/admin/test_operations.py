@@ -12,6 +12,7 @@ from tests.simulation.admin_harness import ask, create, produce, refused
 from tests.simulation.cluster import SimCluster, SimNode
 from tests.simulation.harness import simulated
 from tests.simulation.replica.test_failing_replicas import forget_leading
+from tests.tiers import tiered
 
 SUCCEEDED = pb.OPERATION_STATE_SUCCEEDED
 
@@ -236,7 +237,7 @@ async def loads(cluster: SimCluster, node_id: int) -> tuple[int, int]:
 
 
 @pytest.mark.longer
-@pytest.mark.parametrize("is_down", [False, True])
+@pytest.mark.parametrize("is_down", tiered([False, True]))
 @simulated(nodes=4)
 async def test_a_node_that_returns_to_service_is_refilled(cluster: SimCluster, *, is_down) -> None:
     await create(cluster, 1, "t", partitions=8)

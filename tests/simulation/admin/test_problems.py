@@ -14,6 +14,7 @@ from tests.conformance.delivery_backends import with_client
 from tests.simulation.admin.monitoring_harness import Shop, shop
 from tests.simulation.api.adapters import ANYONE, api_of
 from tests.simulation.groups.harness import SimulatedMember
+from tests.tiers import tiered
 
 pytestmark = pytest.mark.longer
 
@@ -142,7 +143,7 @@ async def follow(s, *, seconds, commit_every_s, share):
     return seen
 
 
-@pytest.mark.parametrize("commit_every_s", [5, 50])
+@pytest.mark.parametrize("commit_every_s", tiered([5, 50]))
 @with_history
 async def test_a_group_that_keeps_up_is_no_problem(s, *, commit_every_s):
     assert not any(await follow(s, seconds=100, commit_every_s=commit_every_s, share=1))
@@ -150,6 +151,7 @@ async def test_a_group_that_keeps_up_is_no_problem(s, *, commit_every_s):
     assert sum(node.counters["acknowledged_records"] for node in nodes) == 20_000
 
 
+@pytest.mark.exhaustive
 @with_history
 async def test_every_node_knows_of_a_growing_backlog_at_the_first_request(s):
     seen = await follow(s, seconds=90, commit_every_s=5, share=0.1)

@@ -59,7 +59,7 @@ async def work_in_order(cluster, channel, wanted):
     return requeues
 
 
-@pytest.mark.parametrize("arguments", tiered(ARGUMENTS, longer=4))
+@pytest.mark.parametrize("arguments", tiered(ARGUMENTS, longer=1))
 @with_amqp
 async def test_a_requeued_message_comes_next_while_the_queue_changes(cluster, *, arguments):
     async def publish():

@@ -25,7 +25,7 @@ def small_limits(monkeypatch):
         monkeypatch.setattr(module, "SETTLED_PER_TURN", 7)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_amqp(nodes=1)
 async def test_a_consumer_without_a_prefetch_count_gets_more_than_a_native_window(cluster):
     total = 101_000

@@ -22,6 +22,7 @@ from tests.simulation.api.secured import TOPIC, Secured, refused, root
 from tests.simulation.harness import ROOT_TOKEN, simulated
 from tests.simulation.mqtt.client import MqttFailure
 from tests.simulation.mqtt.harness import MqttCluster
+from tests.tiers import tiered
 
 __all__ = ["hashed_fixture"]
 
@@ -166,7 +167,7 @@ async def test_a_login_takes_one_call_and_a_message_none(s, *, provider):
     assert provider.asked == []
 
 
-@pytest.mark.parametrize("failure_s", [0, 5])
+@pytest.mark.parametrize("failure_s", tiered([0, 5]))
 @external
 async def test_only_new_logins_notice_that_the_provider_is_down(s, *, provider, failure_s):
     client = await device(s)

@@ -14,6 +14,7 @@ from tests.simulation.api.kept import browsed, fail_each, reasons, redriven, sta
 from tests.simulation.api.letters import create, outcomes, restart
 from tests.simulation.harness import simulated
 from tests.simulation.policies.harness import set_policy
+from tests.tiers import tiered
 
 pytestmark = pytest.mark.longer
 
@@ -135,7 +136,9 @@ async def test_a_slow_summary_continues_on_further_pages(cluster, *, monkeypatch
 
 
 @PLACEMENTS
-@pytest.mark.parametrize("retention", [{"retention_consumed": True}, {"retention_ms": 20_000}])
+@pytest.mark.parametrize(
+    "retention", tiered([{"retention_consumed": True}, {"retention_ms": 20_000}])
+)
 @pytest.mark.parametrize(
     ("limit", "batch_records"), [((holes, "HOLES_MAX"), 1), ((scattered, "KEPT_LETTERS_MIN"), 15)]
 )

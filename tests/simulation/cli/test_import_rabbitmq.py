@@ -197,7 +197,7 @@ def test_policies_that_cannot_be_stored_apply_to_the_queues_of_the_file(
     with_amqp.run(scenario, nodes=1)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_amqp(nodes=1)
 async def test_a_dry_run_finds_conflicts_and_takes_more_queues_than_can_be_dedicated(
     cluster, *, capsys

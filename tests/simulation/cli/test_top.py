@@ -10,7 +10,7 @@ from node.cli.activity.top import Sample, rows_of, take_samples
 from tests.conformance.delivery_backends import DeliveryBackend, with_backend
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_backend
 async def test_a_consumer_that_hangs_settles_nothing(backend: DeliveryBackend) -> None:
     """However much comes in while the partitions are asked one after the other."""

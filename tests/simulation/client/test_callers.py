@@ -8,7 +8,7 @@ import pytest
 from tests.simulation.client_runs import run
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(3))
 def test_what_clients_are_told_is_true_and_nothing_is_left_of_them(seed: int) -> None:
     facts = run(seed, is_stormy=False)

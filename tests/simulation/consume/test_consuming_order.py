@@ -143,8 +143,8 @@ async def test_records_with_delays_of_all_lengths_hold_up_no_other(cluster: SimC
     assert queue.row_count < 500
 
 
-@pytest.mark.longer
-@pytest.mark.parametrize("config", tiered([{"ordered_by_key": True}, {}]))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("config", [{"ordered_by_key": True}, {}])
 @with_topic
 async def test_each_of_many_delayed_records_comes_when_it_is_due(cluster, *, config):
     """Also those that share a row, and after a change of leader."""

@@ -22,6 +22,7 @@ from tests.simulation.consume.floods import (
 from tests.simulation.harness import simulated
 from tests.simulation.message_cost import clients
 from tests.simulation.network import NetworkFaults
+from tests.tiers import tiered
 
 pytestmark = pytest.mark.longer
 
@@ -57,7 +58,7 @@ async def rates(flood, seconds):
     return (flood.published - published) / seconds, (flood.consumed - consumed) / seconds
 
 
-@pytest.mark.parametrize("kind", FLOODS)
+@pytest.mark.parametrize("kind", tiered(FLOODS, quick=3))
 @with_slow_rounds
 async def test_a_flood_yields_to_deliveries_only_on_busy_nodes(cluster, *, kind):
     flood = kind(cluster)

@@ -25,7 +25,6 @@ from tests.simulation.groups.harness import (
 )
 from tests.simulation.harness import simulated
 from tests.simulation.replication.test_claims import grow
-from tests.tiers import tiered
 
 
 async def entered(cluster):
@@ -190,8 +189,8 @@ async def test_a_coordinator_without_a_replica_stops_when_it_is_cut_off(
         await member.stay(SESSION_S)
 
 
-@pytest.mark.longer
-@pytest.mark.parametrize("workers", tiered([2, 1]))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("workers", [2, 1])
 @with_api
 async def test_topics_that_come_and_go_move_no_coordinator(cluster, *, workers):
     def leaderships(cluster):

@@ -138,7 +138,7 @@ async def test_only_the_default_expiry_waits_until_the_records_are_gone(cluster,
     assert stored_keys(catalog_of(cluster)) == []
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("limit", ["GROUPS_MAX", "STREAMS_MAX"])
 def test_the_groups_that_are_idle_longest_make_room(monkeypatch, short_expiry, limit):
     monkeypatch.setattr(idle_offsets, limit, 4)

@@ -16,7 +16,6 @@ from tests.simulation.growth.harness import (
     subscribe,
 )
 from tests.simulation.loop import run_simulation
-from tests.tiers import tiered
 
 ROUNDS = 25
 
@@ -94,7 +93,7 @@ def test_each_key_keeps_its_order():
     run_with_faults(1)
 
 
-@pytest.mark.longer
-@pytest.mark.parametrize("seed", tiered([2, 3, 11]))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", [2, 3, 11])
 def test_each_key_keeps_its_order_with_other_faults(seed):
     run_with_faults(seed)

@@ -44,9 +44,8 @@ async def test_a_message_stays_within_its_budgets(cluster, *, shape, protocol, c
     assert 0.8 * calls_max < cost.calls <= calls_max, str(cost)
 
 
-@pytest.mark.parametrize(
-    ("protocol", "entries_max", "calls_max"), tiered(SIMULTANEOUS_BUDGETS, longer=6)
-)
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("protocol", "entries_max", "calls_max"), SIMULTANEOUS_BUDGETS)
 @with_fixed_delays
 async def test_simultaneous_messages_share_entries_and_frames(
     cluster, *, protocol, entries_max, calls_max
@@ -57,7 +56,7 @@ async def test_simultaneous_messages_share_entries_and_frames(
     assert 0.8 * calls_max < cost.calls <= calls_max, str(cost)
 
 
-@pytest.mark.parametrize(("shape", "entries_max", "calls_max"), tiered(RETRY_BUDGETS, longer=3))
+@pytest.mark.parametrize(("shape", "entries_max", "calls_max"), tiered(RETRY_BUDGETS, longer=1))
 @with_fixed_delays
 async def test_a_failed_message_stays_within_its_budgets(cluster, *, shape, entries_max, calls_max):
     cost = await SHAPES[shape].measure(cluster)

@@ -19,6 +19,7 @@ from tests.redis.stream_states import assert_same_streams, stream_states
 from tests.simulation.mirrors.harness import NAME, two_sites
 from tests.simulation.mirrors.sockets import SocketLink
 from tests.simulation.redis.harness import ErrorReply
+from tests.tiers import tiered
 
 SOURCE = "redis://node-1:6379"
 
@@ -166,7 +167,9 @@ async def lose_stream(send, standby, **config):
 
 
 @pytest.mark.longer
-@pytest.mark.parametrize(("config", "kept"), [({}, 1), ({"keep_deleted_ms": 86_400_000}, 0)])
+@pytest.mark.parametrize(
+    ("config", "kept"), tiered([({}, 1), ({"keep_deleted_ms": 86_400_000}, 0)])
+)
 @mirroring
 async def test_the_copy_of_a_lost_stream_expires_only_on_request(
     send, _source, standby, *, config, kept

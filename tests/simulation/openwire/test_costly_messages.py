@@ -89,7 +89,7 @@ async def test_each_member_of_a_composite_gets_a_message_that_is_copied_in_turns
         assert list(map(text_of, got)) == [text, "next"]
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_openwire
 async def test_a_transaction_of_fifty_thousand_messages_commits(cluster):
     client = await cluster.connect()

@@ -21,7 +21,7 @@ async def is_listed(jobs, topic, name):
     return True
 
 
-@pytest.mark.parametrize("seed", tiered(range(12), longer=2))
+@pytest.mark.parametrize("seed", range(12))
 @pytest.mark.parametrize("window", tiered([1, 20], longer=1))
 @with_jobs
 async def test_pauses_keep_the_order_and_use_no_attempt(jobs, *, seed, window):

@@ -35,7 +35,7 @@ async def set_policy(cluster, **settings):
         await operator.policies.set_policy("incident", ".*", allow_data_loss=True, **settings)
 
 
-@pytest.mark.parametrize("protocol", tiered(LINKS, quick=2, longer=len(LINKS)))
+@pytest.mark.parametrize("protocol", tiered(LINKS, quick=2, longer=4))
 def test_a_consumer_obeys_a_pause_and_a_limit(protocol, monkeypatch):
     times = []
     received = []

@@ -57,7 +57,7 @@ async def test_the_limit_holds_from_the_first_delivery(jobs, *, rate, backlog, k
             for rate in (20, 1, 5_000)
             for backlog, partition in (("one", 0), ("one", 2), ("only", 0), ("spread", 0))
         ],
-        longer=5,
+        longer=1,
     ),
 )
 @with_jobs

@@ -121,7 +121,7 @@ async def test_a_named_producer_goes_on_and_fences_its_older_process(cluster: Si
     assert await stored(cluster, 2) == [b"a", b"b", b"c"]
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_topic
 async def test_only_producers_without_a_name_are_forgotten(cluster: SimCluster) -> None:
     """Whoever opens a name again goes by what is stored, and would store all of it once more."""

@@ -110,7 +110,7 @@ async def test_readers_that_wait_for_memory_do_not_poll_on_a_busy_node(cluster, 
         await asyncio.gather(*(next_of(stream, "end_of_partition") for stream in idle))
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_records
 async def test_readers_may_be_slow_as_long_as_nobody_waits(cluster):
     stream = open_read(cluster, 1)

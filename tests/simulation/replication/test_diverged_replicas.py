@@ -12,6 +12,7 @@ from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.disk_copies import restore, snapshot_of
 from tests.simulation.harness import simulated
 from tests.simulation.reading_harness import group_of, transfer_leadership
+from tests.tiers import tiered
 
 pytestmark = pytest.mark.longer
 
@@ -83,7 +84,7 @@ def replica_ids(cluster):
 
 
 @PLACEMENTS
-@pytest.mark.parametrize("written", [0, 5, 3 * LOST])
+@pytest.mark.parametrize("written", tiered([0, 5, 3 * LOST], quick=2))
 @pytest.mark.parametrize("seed", range(1, 4))
 @simulated
 async def test_only_the_diverged_replica_is_reported_and_rebuilt(

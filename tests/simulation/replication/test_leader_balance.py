@@ -75,7 +75,7 @@ def test_a_node_that_comes_back_soon_leads_what_it_led() -> None:
     run_simulation(scenario, seed=1)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @simulated
 async def test_leaderships_are_looked_at_in_slices(cluster):
     """Of 20,000 partitions the whole plan takes a fifth of a second."""

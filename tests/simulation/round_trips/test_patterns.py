@@ -14,6 +14,7 @@ from tests.simulation.loop import run_simulation
 from tests.simulation.round_trips import queue_patterns, request_patterns, transaction_patterns
 from tests.simulation.round_trips.page import published
 from tests.simulation.round_trips.waits import AllProtocols, Scene
+from tests.tiers import tiered
 
 PATTERNS = {
     **queue_patterns.PATTERNS,
@@ -53,7 +54,7 @@ def test_the_manual_lists_every_pattern():
 
 
 @pytest.mark.longer
-@pytest.mark.parametrize("name", PATTERNS)
+@pytest.mark.parametrize("name", tiered(PATTERNS, quick=10))
 def test_a_pattern_costs_what_the_manual_states(name):
     figures = figures_of(name)
     for figure, limit in zip(figures, published("Pattern")[name], strict=True):

@@ -136,7 +136,7 @@ async def test_streams(cluster, *, count_alive):
     await assert_nothing_is_left(cluster, count_alive)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 def test_offline_mqtt_sessions(count_alive):
     async def scenario(cluster):
         for number in range(COUNT):

@@ -179,7 +179,7 @@ async def test_the_name_of_an_exclusive_queue_needs_rights(setup):
         await connection.find("mine")
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_api
 async def test_a_thousand_queues_get_their_messages_and_go_with_their_node(cluster):
     connection, names, queues = OwningConnection(cluster, 3), [], []

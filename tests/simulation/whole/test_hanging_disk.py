@@ -12,7 +12,6 @@ from tests.simulation.whole.features.ordinary_day import LINKS
 from tests.simulation.whole.ledger import WholeLedger
 from tests.simulation.whole.ordinary_day import ports
 from tests.simulation.whole.world import World
-from tests.tiers import tiered
 
 FAULT_S = 8.0
 # Only some declarations need the sick node. With few of them, one fault could miss all by chance.
@@ -49,9 +48,10 @@ def longest_waits_s(fault, role, workers, seed):
         return run_simulation(scenario, seed)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("protocol", LINKS)
 @pytest.mark.parametrize("role", ["leader", "follower"])
-@pytest.mark.parametrize(("workers", "seed"), tiered([(1, 0), (2, 1), (1, 2)], quick=0, longer=1))
+@pytest.mark.parametrize(("workers", "seed"), [(1, 0), (2, 1), (1, 2)])
 def test_a_hanging_disk_costs_at_most_a_second_more_than_a_frozen_node(
     protocol, role, workers, seed
 ):

@@ -89,14 +89,15 @@ def test_one_remedy_restores_a_cluster_whose_disks_are_full(seed):
     assert report.facts["backlog: returning to health"] == 1
 
 
-@pytest.mark.parametrize("seed", tiered(range(30), quick=0, longer=3))
+@pytest.mark.parametrize("seed", tiered(range(30), quick=0, longer=1))
 def test_bystanders_notice_nothing_of_an_ordinary_day(seed):
     report = run_seed(seed, "ordinary_day")
     assert report.failure() == ""
     assert report.facts["planned restart"] > 0
 
 
-@pytest.mark.parametrize("seed", tiered(range(20), quick=0, longer=1))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", range(20))
 def test_the_other_nodes_carry_on_beside_a_sick_disk(seed):
     report = run_seed(seed, "sick_disks")
     assert report.failure() == ""
@@ -118,7 +119,7 @@ def test_transactions_within_a_shared_group_are_whole(seed):
         assert report.facts["atomic entry applied"] > 0 or report.facts["rolling upgrade"]
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 def test_a_seed_repeats_exactly():
     assert run_seed(1) == run_seed(1)
 
