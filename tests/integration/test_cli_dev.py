@@ -176,6 +176,7 @@ async def test_a_secure_cluster_stays_secure_after_a_restart(port: int, tmp_path
             assert await process.wait() == 0
 
 
+@pytest.mark.exhaustive
 async def test_failover_and_restart(
     port: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

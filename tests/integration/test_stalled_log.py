@@ -20,9 +20,10 @@ def fill(descriptor):
             os.write(descriptor, b"\n")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("workers", "stalled"),
-    [(2, "log"), pytest.param(1, "audit_file", marks=pytest.mark.exhaustive)],
+    [(2, "log"), (1, "audit_file")],
 )
 async def test_a_node_serves_and_stops_and_reports_its_lost_audit_entries(
     tmp_path, workers, stalled

@@ -86,6 +86,7 @@ def write_project(folder: Path) -> None:
     (folder / "pom.xml").write_text(POM.format(dependency=code_blocks(README, "xml")[0]))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.timeout(300)  # On a fresh clone, Maven first compiles the generated classes.
 async def test_a_new_project_runs_the_quick_start(cluster, tmp_path):
     repository = tmp_path / "repository"

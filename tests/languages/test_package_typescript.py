@@ -56,6 +56,7 @@ async def stored_values(observer) -> list[bytes]:
     return [record.value async for record in observer.reader("jobs", follow=False)]
 
 
+@pytest.mark.exhaustive
 async def test_the_programs_of_the_readme(project, cluster):
     await check_quick_start(cluster, project, producer=["node", "0.js"], worker=["node", "1.js"])
 

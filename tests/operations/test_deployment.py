@@ -152,12 +152,13 @@ def kafka_brokers(address):
     return [(b.host, b.port) for b in MetadataResponse.decode(frame, 1, header=True).brokers]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("tls", "workers"),
     [
         pytest.param(False, 1, id="plaintext"),
-        pytest.param(True, 1, id="tls", marks=pytest.mark.exhaustive),
-        pytest.param(False, 2, id="workers", marks=pytest.mark.exhaustive),
+        pytest.param(True, 1, id="tls"),
+        pytest.param(False, 2, id="workers"),
     ],
 )
 async def test_compose_runs_a_cluster_that_the_host_can_use(image, network, tls, workers):
@@ -225,6 +226,7 @@ def listening_ports(container):
     return {line.split()[3] for line in sockets.splitlines()}
 
 
+@pytest.mark.exhaustive
 async def test_the_image_runs_a_standalone_node(image, network):
     (network.folder / "definitions.yaml").write_text(DEFINITIONS)
     definitions = Mount(network.folder / "definitions.yaml", "/etc/quorumq/definitions.yaml", True)
@@ -236,9 +238,8 @@ async def test_the_image_runs_a_standalone_node(image, network):
         image.path(definitions.target).unlink()  # Other containers would find an empty file.
 
 
-@pytest.mark.parametrize(
-    "page", ["README.md", pytest.param("docs/operate/deployment.md", marks=pytest.mark.exhaustive)]
-)
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("page", ["README.md", "docs/operate/deployment.md"])
 async def test_the_manuals_docker_run_starts_a_node_that_requires_logins(image, network, page):
     command = [*image.entrypoint, *image.arguments]
     assert single_container(network, image, {}).run(*command, check=False).returncode == 2
@@ -252,6 +253,7 @@ async def test_the_manuals_docker_run_starts_a_node_that_requires_logins(image, 
     assert network.call(http_request, f"{container.address}:9600", "/metrics", tls=False)[0] == 401
 
 
+@pytest.mark.exhaustive
 async def test_a_member_opens_no_further_port_and_needs_its_settings(image, network):
     command = [*image.entrypoint, *image.arguments]
     no_logins = {"QUORUMQ_AUTH_MODE": "disabled"}

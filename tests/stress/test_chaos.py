@@ -18,7 +18,7 @@ SECONDS = int(os.environ.get("QUORUMQ_STRESS_SECONDS", "90"))
 SEED = int(os.environ.get("QUORUMQ_STRESS_SEED", "1"))
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 async def test_each_fault_loses_repeats_and_reorders_nothing() -> None:
     random = Random(SEED)
     faults = list(dict.fromkeys(FAULTS))

@@ -19,8 +19,8 @@ def test_every_record_is_accounted_for_and_every_delivery_keeps_the_rules(seeds,
     assert sum(report.facts["outcome: settled"] for report in reports) > 0
 
 
-@pytest.mark.parametrize("first", tiered(range(0, 40, 2)))
-@pytest.mark.longer
+@pytest.mark.parametrize("first", range(0, 40, 2))
+@pytest.mark.exhaustive
 def test_reused_names_lose_and_inherit_nothing(first):
     reports = [run_seed(seed, "reused_names") for seed in (first, first + 1)]
     assert "".join(report.failure() for report in reports) == ""
@@ -35,9 +35,8 @@ def test_a_standby_takes_over_and_fails_back(seed):
     assert report.facts["mirror: failbacks"] + report.facts["mirror: forced during a copy"] == 1
 
 
-@pytest.mark.parametrize(
-    "seeds", tiered([[0], *(range(n, n + 4) for n in range(1, 21, 4))], quick=0, longer=1)
-)
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seeds", [[0], *(range(n, n + 4) for n in range(1, 21, 4))])
 def test_mirrors_of_other_brokers_copy_everything(seeds):
     reports = [run_seed(seed, "moving_in") for seed in seeds]
     assert "".join(report.failure() for report in reports) == ""
@@ -45,14 +44,16 @@ def test_mirrors_of_other_brokers_copy_everything(seeds):
         assert sum(report.facts[f"moving in: {kind} compared"] for report in reports) > 0
 
 
-@pytest.mark.parametrize("seed", tiered(range(20), quick=0, longer=1))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", range(20))
 def test_wide_and_single_messages_are_stored_once_and_in_order(seed):
     report = run_seed(seed, "fan_out")
     assert report.failure() == ""
     assert report.facts["fan-out: grouped copies"] > 0 or report.facts["rolling upgrade"]
 
 
-@pytest.mark.parametrize("seed", tiered(range(20), quick=0, longer=1))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", range(20))
 def test_the_subscribers_of_an_sns_topic_get_each_message_once_and_in_order(seed):
     report = run_seed(seed, "sns")
     assert report.failure() == ""
