@@ -38,7 +38,7 @@ def consumers(jobs, kind, rate, node_ids):
     return [consume(node_id, max(10, rate // 10)) for node_id in node_ids]
 
 
-@pytest.mark.parametrize(("rate", "backlog", "kind"), tiered(CASES))
+@pytest.mark.parametrize(("rate", "backlog", "kind"), CASES)
 @with_jobs
 async def test_the_limit_holds_from_the_first_delivery(jobs, *, rate, backlog, kind):
     await fill(jobs, rate, backlog)
