@@ -70,7 +70,7 @@ def show_mirror(mirror: pb.Mirror, output: Output) -> None:
     _print_notes("Problems", mirror.problems)
     _print_notes("Notices", mirror.notices)
     if mirror.state == pb.MIRROR_STATE_PROMOTED:
-        _print_promotion(mirror.promotion, has_offsets=not mirror.config.drain)
+        _print_promotion(mirror.promotion, is_drain=mirror.config.drain)
     else:
         has_offsets = not mirror.config.drain
         _print_parts(mirror.parts, has_offsets=has_offsets, is_lag_unknown=mirror.is_lag_unknown)
@@ -105,7 +105,8 @@ def show_estimate(impact: PolicyImpact | None, output: Output) -> None:
 
 def progress_line(mirror: pb.Mirror) -> str:
     text = _state(mirror)
-    if mirror.state == pb.MIRROR_STATE_DRAINING:
+    is_counted = mirror.lag_records or not mirror.is_lag_unknown
+    if mirror.state == pb.MIRROR_STATE_DRAINING and is_counted:
         text += f": about {mirror.lag_records:,} changes to go"
     return "; ".join([text, *map(shown_note, mirror.problems[:1])])
 
@@ -138,21 +139,23 @@ def _lag_fields(measured: pb.Mirror | pb.MirrorPart, *, is_unknown: bool) -> dic
     }
 
 
-def _print_promotion(promotion: pb.MirrorPromotion, *, has_offsets: bool) -> None:
+def _print_promotion(promotion: pb.MirrorPromotion, *, is_drain: bool) -> None:
     ended = shown_time(promotion.ended_at_ms)
     if not promotion.is_forced:
         print(f"\nPromoted at {ended}, after everything had arrived.")
         _print_notes("At that time", promotion.notes)
         return
     print(f"\nPromoted by force at {ended}.")
-    if promotion.complete_until_ms:
+    if is_drain:
+        print("The messages that had not been moved remain at the source.")
+    elif promotion.complete_until_ms:
         until = shown_time(promotion.complete_until_ms)
         print(f"It has everything that the source had acknowledged before {until}.")
     else:
         print("The copy was not known to be complete at any time.")
     print(f"Changes known to be missing: about {promotion.missing_records:,}. There may be more.")
     _print_notes("At that time", promotion.notes)
-    _print_parts(promotion.parts, has_offsets=has_offsets)
+    _print_parts(promotion.parts, has_offsets=not is_drain)
 
 
 def shown_note(note: pb.MirrorNote) -> str:

@@ -47,13 +47,14 @@ class Progress:
     is_current: bool = False  # It has reached the end that the source had when it began to follow.
     is_final: bool = False  # It has the source's last data, in a planned promotion.
     silence_ms: Callable[[], int] = int  # the time since the source was heard; by default 0
+    quiet_ms: int = _QUIET_MS  # the silence that is not shown as lag
 
     def complete_until_ms(self, now_ms: int) -> int:
         return now_ms - self.silence_ms() if self.behind_since_ms is None else self.behind_since_ms
 
     def lag_ms(self, now_ms: int) -> int:
         lag_ms = max(0, now_ms - self.complete_until_ms(now_ms))
-        return 0 if self.behind_since_ms is None and lag_ms < _QUIET_MS else lag_ms
+        return 0 if self.behind_since_ms is None and lag_ms < self.quiet_ms else lag_ms
 
     def fail(self, problem: str, now_ms: int) -> None:
         self.behind_since_ms = self.complete_until_ms(now_ms)

@@ -75,7 +75,9 @@ async def report_losses(tools: MirrorTools, row: StoredMirror, report: pb.Mirror
     status = progress.mirror
     _add_stored_problems(status, tools.context.catalog, row)
     _add_notice_if_nothing_matches(status, tools, row)
-    report.complete_until_ms = 0 if status.is_copying else progress.complete_until_ms
+    # A drain does not know the age of the messages that it has not received.
+    is_drain = pb.MirrorConfig.FromString(row.config).drain
+    report.complete_until_ms = 0 if status.is_copying or is_drain else progress.complete_until_ms
     report.missing_records = status.lag_records
     report.parts.extend(part for part in status.parts if part.lag_ms)
     report.notes.extend([*status.problems, *status.notices][:LISTED_MAX])
@@ -151,6 +153,8 @@ async def _collect_progress(tools: MirrorTools, row: StoredMirror) -> ProgressRe
             status.is_copying = True
             status.is_lag_unknown = True
         _add_catalog_progress(status, row)
+    elif status.is_copying and not status.lag_records:
+        status.is_lag_unknown = True  # The driver has started, but has counted nothing yet.
     return progress
 
 

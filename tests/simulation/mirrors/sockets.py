@@ -19,9 +19,10 @@ _SERVERS = {
 class Socket:
     """Stands for the StreamWriter of a connection and for its transport."""
 
-    def __init__(self, server, peer, delay_s):
+    def __init__(self, server, peer, socket_link):
         self.reader, self.transport = asyncio.StreamReader(), self
-        self._delay_s, self._in_transit = delay_s, deque()
+        self._link = socket_link
+        self._delay_s, self._in_transit = socket_link.delay_s, deque()
         self._is_closed = False
         self._end = ServerEnd(self, server.new_connection(), peer)
 
@@ -64,7 +65,9 @@ class Socket:
         asyncio.get_running_loop().call_later(self._delay_s, self._deliver)
 
     def _deliver(self):
-        if self._in_transit:
+        if self._link.is_frozen:
+            asyncio.get_running_loop().call_later(1, self._deliver)
+        elif self._in_transit:
             self._in_transit.popleft()()
 
     def _reach_client(self, data):
@@ -83,6 +86,7 @@ class SocketLink:
 
     def __init__(self, node, patch, host=None):
         self.delay_s = 0.0002
+        self.is_frozen = False  # Connections are accepted and stay open, but all data waits.
         self._node = node
         self._host = host
         self._earlier = getattr(asyncio.open_connection, "__self__", None)
@@ -101,7 +105,7 @@ class SocketLink:
         await asyncio.sleep(2 * self.delay_s)  # The handshake takes a round trip.
         if self._is_cut or (server := _SERVERS[port](self._node)) is None:
             raise ConnectionRefusedError(111, "refused")
-        socket = Socket(server, ("10.0.0.2", next(self._ports)), self.delay_s)
+        socket = Socket(server, ("10.0.0.2", next(self._ports)), self)
         self._sockets = [*(one for one in self._sockets if not one.is_closing()), socket]
         return socket.reader, socket
 

@@ -8,10 +8,9 @@ import pytest
 from quorumq import RecordOptions, methods
 from quorumq.errors import QuorumqError
 from quorumq.v1 import mirrors_pb2 as pb
+from tests.simulation.mirrors.drains import start_drain, with_backlog
 from tests.simulation.mirrors.harness import NAME, two_sites
 from tests.simulation.mirrors.queues import PLACEMENTS, create_queue, send, values
-from tests.simulation.mirrors.sockets import SocketLink
-from tests.simulation.whole.environment import WholeCluster
 
 
 def losses(impact):
@@ -100,22 +99,6 @@ async def test_what_the_source_would_have_deleted_is_estimated_but_stops_no_fail
     }
     await standby.promote(force=True)
     assert await standby.drain("timed") == values(range(2))
-
-
-@two_sites(nodes=1, kind=WholeCluster).extend
-async def with_backlog(source, site):
-    """The source plays ActiveMQ, and has three messages in the queue `jobs`."""
-    with pytest.MonkeyPatch.context() as patch:
-        SocketLink(source.cluster.nodes[1], patch)
-        await source.client.routing.declare_queue("jobs")
-        await send(source, "jobs", range(3))
-        yield source, site
-
-
-def start_drain(site, **settings):
-    return site.client.mirrors.create_mirror(
-        NAME, "openwire://source:61616", drain=True, options={"queues": "jobs"}, **settings
-    )
 
 
 async def lengths(site):

@@ -3,7 +3,7 @@
 import re
 
 from node.cli.framework.output import Output
-from node.cli.mirrors.display import show_mirror, show_plan
+from node.cli.mirrors.display import progress_line, show_mirror, show_plan
 from node.cli.nodes.dev_standby import DevStandby
 from node.local_node import LocalNode
 from quorumq.v1 import mirrors_pb2 as pb
@@ -60,3 +60,20 @@ def test_the_parts_of_a_paused_mirror_have_a_lower_bound_or_an_unknown_lag(capsy
     printed = capsys.readouterr().out
     assert re.search(r"orders\W+5\W+unknown\W+unknown", printed)
     assert re.search(r"jobs\W+5\W+at least 7\W+7s", printed)
+
+
+def test_a_promotion_does_not_count_down_from_an_unknown_lag():
+    mirror = pb.Mirror(state=pb.MIRROR_STATE_DRAINING, is_lag_unknown=True)
+    assert progress_line(mirror) == "draining"
+    mirror.lag_records = 7
+    assert progress_line(mirror) == "draining: about 7 changes to go"
+
+
+def test_a_forced_drain_says_where_the_rest_is(capsys):
+    report = pb.MirrorPromotion(is_forced=True, complete_until_ms=1_700_000_000_000)
+    mirror = pb.Mirror(state=pb.MIRROR_STATE_PROMOTED, promotion=report)
+    mirror.config.drain = True
+    show_mirror(mirror, Output("table"))
+    printed = capsys.readouterr().out
+    assert "remain at the source" in printed
+    assert "has everything" not in printed

@@ -25,6 +25,8 @@ QUEUES_MAX = 1_000  # Each has a connection to the source.
 _OPENING_MAX = 8
 _LISTING_INTERVAL_S = 5.0
 _URGENT_LISTING_INTERVAL_S = 1.0
+# A frozen source looks empty to the readers, so a longer gap between listings shows as lag.
+_QUIET_MS = int(2 * _LISTING_INTERVAL_S * 1000)
 
 
 class DrainDriver:
@@ -91,10 +93,14 @@ class _Drains:
         """Returns when a planned promotion finds all queues empty."""
         broker = self._broker
         run = self._broker.run
+        listed_at_ms = run.context.now_ms()
         # `run.whole` is the status of the mirror as a whole, beside that of each queue.
+        run.whole.silence_ms = lambda: run.context.now_ms() - listed_at_ms
+        run.whole.quiet_ms = _QUIET_MS
         while True:
             try:
                 queues = await broker.queues()
+                listed_at_ms = run.context.now_ms()
                 notices = await broker.copy_topology(queues)
                 notices += (f"{q.name} is left out: {q.blocker}" for q in queues if q.blocker)
                 run.whole.notice = _summary(notices if queues else [NOTHING_MATCHES, *notices])

@@ -119,7 +119,10 @@ class Activemq(SourceBroker):
 
     async def queues(self) -> list[SourceQueue]:
         names = [name.strip() for name in self.option("queues").split(",") if name.strip()]
-        names = names or await self._announced("Queue")
+        if names:
+            await self.log_in()
+        else:
+            names = await self._announced("Queue")
         if not names:
             raise SourceError("the source announces no queues; name them in the option `queues`")
         selected = filter(self.run.selection.has_name, sorted(set(names)))

@@ -126,7 +126,7 @@ class SourceBroker(ABC):
 
     @abstractmethod
     async def queues(self) -> list[SourceQueue]:
-        """Returns the queues that the mirror selects."""
+        """Returns the selected queues. Its success must prove that the source still answers."""
 
     @abstractmethod
     def plan(self) -> AsyncGenerator[MirrorPlanItem]:

@@ -148,7 +148,7 @@ class SourceConnection[F](ABC):
     async def answer(self) -> F:
         """Returns the next frame, when the source owes one."""
         if (frame := await self.receive(ANSWER_S)) is None:
-            raise SourceError("the source does not answer; check its port and whether it uses TLS")
+            raise SourceError("the source does not answer; check its health, port and use of TLS")
         return frame
 
     def _send_heartbeat(self) -> None:
