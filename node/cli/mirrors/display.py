@@ -147,13 +147,15 @@ def _print_promotion(promotion: pb.MirrorPromotion, *, is_drain: bool) -> None:
         return
     print(f"\nPromoted by force at {ended}.")
     if is_drain:
-        print("The messages that had not been moved remain at the source.")
+        print("The messages that had not been moved remain at the source. Count them there.")
     elif promotion.complete_until_ms:
         until = shown_time(promotion.complete_until_ms)
         print(f"It has everything that the source had acknowledged before {until}.")
     else:
         print("The copy was not known to be complete at any time.")
-    print(f"Changes known to be missing: about {promotion.missing_records:,}. There may be more.")
+    if promotion.missing_records or not is_drain:  # Not every source reports its queues' lengths.
+        missing = f"{promotion.missing_records:,}"
+        print(f"Changes known to be missing: about {missing}. There may be more.")
     _print_notes("At that time", promotion.notes)
     _print_parts(promotion.parts, has_offsets=not is_drain)
 

@@ -1,5 +1,6 @@
 """An operator watches, pauses, resumes and promotes a mirror in the console."""
 
+import pytest
 from playwright.async_api import expect
 
 import quorumq
@@ -53,3 +54,14 @@ async def test_a_mirror_is_paused_resumed_and_promoted_after_its_source_is_lost(
     await console.shows("Complete until")
     await console.photograph("mirror-promoted")
     assert (await client.send("orders", b"2")).offset == 1
+
+
+@pytest.mark.exhaustive
+async def test_a_forced_drain_does_not_say_that_nothing_is_missing(console, client):
+    async with LocalCluster(1, activemq=True) as source:
+        address = f"stomp://{source.nodes[1].stomp_endpoint}"
+        await client.mirrors.create_mirror("move", address, drain=True, options={"queues": "jobs"})
+        await client.mirrors.promote_mirror("move", force=True)
+        await console.open("mirrors")
+        await console.follow("move")
+        await console.shows("Count them at the source.")

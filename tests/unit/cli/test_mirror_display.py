@@ -77,3 +77,4 @@ def test_a_forced_drain_says_where_the_rest_is(capsys):
     printed = capsys.readouterr().out
     assert "remain at the source" in printed
     assert "has everything" not in printed
+    assert "about 0" not in printed

@@ -113,7 +113,7 @@ export function Mirror({ name }) {
           { label: "Read-only topics", value: count(it.topics) },
         ]),
       card("", settings(it)),
-      it.state === "MIRROR_STATE_PROMOTED" && promotion(it.promotion),
+      it.state === "MIRROR_STATE_PROMOTED" && promotion(it.promotion, it.config.drain),
       it.parts.length > 0 && card("Parts with the largest lag", parts(it.parts, it)),
     ])}
   <//>`;
@@ -146,11 +146,14 @@ function settings({ config, peer_cluster_id, created_at_ms }) {
   });
 }
 
-/** @param {Api.MirrorPromotion} it */
-function promotion(it) {
+/** @param {Api.MirrorPromotion} it
+ * @param {boolean} isDrain */
+function promotion(it, isDrain) {
+  const missing = `About ${plural(it.missing_records, "change")}. There may be more.`;
   const forced = {
     "Complete until": it.complete_until_ms ? timestamp(it.complete_until_ms, true) : "Unknown",
-    "Known to be missing": `About ${plural(it.missing_records, "change")}. There may be more.`,
+    // Not every source reports its queues' lengths.
+    "Known to be missing": isDrain && !it.missing_records ? "Count them at the source." : missing,
   };
   return card("Promotion", [
     facts({
