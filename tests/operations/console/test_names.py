@@ -91,7 +91,9 @@ async def test_a_name_is_shown_whole_and_found_as_it_is_shown(console, cluster):
 
 
 @pytest.mark.parametrize("vhost", tiered(["depot/eu", "depot us"]))
-async def test_a_policy_applies_in_its_virtual_host(console, cluster, vhost):
+async def test_a_policy_applies_in_its_virtual_host(console, cluster, client, vhost):
+    await client.routing.declare_queue("readings")
+    await client.mqtt.set_mapping("readings/#", topic="readings")
     async with channel_in(cluster, vhost) as channel:
         await channel.declare_queue("capped", durable=True)
         await console.open("policies")
@@ -101,7 +103,7 @@ async def test_a_policy_applies_in_its_virtual_host(console, cluster, vhost):
         await console.press("Edit", console.row("Policies", f"{vhost}/cap"))
         await console.dialog.get_by_label("When full").select_option(label="Refuse")
         await console.submit("Save", {"Maximum length": "1"})
-        await console.submit("Apply")  # Refusing comes with a warning.
+        await console.submit("Apply")  # With an MQTT mapping, refusing comes with a warning.
         await channel.default_exchange.publish(aio_pika.Message(b"fits"), "capped")
         with pytest.raises(aio_pika.exceptions.DeliveryError):
             await channel.default_exchange.publish(aio_pika.Message(b"too many"), "capped")
