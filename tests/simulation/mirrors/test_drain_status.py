@@ -39,7 +39,7 @@ async def test_a_frozen_source_is_behind_before_its_connections_time_out(source,
 
 
 @with_backlog
-async def test_a_promotion_does_not_reset_the_lag_of_a_frozen_source(source, site):
+async def test_the_lag_of_a_frozen_source_stays_unknown_during_a_promotion(source, site):
     await start_drain(site)
     await site.caught_up()
     source.sockets.is_frozen = True
@@ -58,8 +58,7 @@ async def test_a_promotion_does_not_reset_the_lag_of_a_frozen_source(source, sit
 async def test_a_forced_promotion_does_not_claim_the_rest_of_a_backlog(source, site):
     await send(source, "jobs", range(3, 500))
     await start_drain(site, bytes_per_s=500)
-    await site.until(lambda one: not one.is_copying)
-    await asyncio.sleep(2)
+    await site.until(lambda one: not one.is_copying and one.lag_ms >= 2_000)
 
     report = (await site.promote(force=True)).promotion
     assert 0 < (await site.client.routing.get_queue("jobs")).ready_messages < 500
