@@ -9,7 +9,7 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from itertools import cycle
@@ -32,7 +32,7 @@ from jepsen.workloads.workload import WorkloadOptions, together
 RUNS = REPOSITORY / "results" / "jepsen"
 CALM_S = (0.5, 4.0)  # between two faults of a nemesis
 ATTEMPTS_MAX = 3  # for a fault that has not fired
-START_S = 60.0
+START_S = 120.0
 DRAIN_S = 60.0
 OVERHEAD_S_MAX = 900.0  # A run may take this long plus twice its period of faults.
 
@@ -158,7 +158,7 @@ class _Run:
         async with asyncio.TaskGroup() as tasks:
             running = tasks.create_task(together(*(workload.run() for workload in self._workloads)))
             try:
-                await self._wait_until_working()
+                await watchdog.require_progress(self._starts(), within_s=START_S)
                 await self._break_things()
                 await self._cluster.wait_ready(self._cluster.nodes)
             finally:  # A client library may swallow the cancellation that follows a failure.
@@ -176,14 +176,9 @@ class _Run:
         if self._options.tiered:
             await storage.require_remote_records(self._cluster)
 
-    async def _wait_until_working(self) -> None:
-        try:
-            async with asyncio.timeout(START_S):
-                await together(*(workload.wait_until_working() for workload in self._workloads))
-        except TimeoutError:
-            raise NodeFailed(
-                f"the clients made no progress in {START_S} s without faults"
-            ) from None
+    def _starts(self) -> dict[str, Awaitable[None]]:
+        named = zip(self._options.workloads, self._workloads, strict=True)
+        return {name: workload.wait_until_working() for name, workload in named}
 
     async def _break_things(self) -> None:
         """Each nemesis takes its own turns, so faults overlap, unless they are to come in turn.

@@ -65,10 +65,12 @@ SUITES = {
         (
             Mix("queue,bank", "kill:leaders", SECURE),
             Mix("sqs", "kill:leader,partition", seconds=20),
+            # All clients share one event loop. If the Kafka producers saturate it, the handshakes
+            # of the others time out.
             Mix(
                 "log,groups,compaction,growth,amqp,redis",
                 THREE_FAULTS,
-                (*KAFKA, IN_TURN, "--nodes=3", "--rate=600"),
+                (*KAFKA, IN_TURN, "--nodes=3", "--rate=300"),
                 30,
             ),
             Mix(f"stomp,mqtt,{JMS}", THREE_FAULTS, (IN_TURN, "--nodes=3", "--rate=900"), 20),

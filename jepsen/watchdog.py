@@ -6,7 +6,10 @@ import asyncio
 import faulthandler
 import sys
 from collections import Counter
+from collections.abc import Awaitable, Mapping
 from typing import Any
+
+from jepsen.cluster import NodeFailed
 
 _GRACE_S = 5.0
 
@@ -19,6 +22,24 @@ def limit_process(seconds: float) -> None:
     """
     asyncio.get_running_loop().call_later(max(0.0, seconds - _GRACE_S), print_tasks)
     faulthandler.dump_traceback_later(seconds, exit=True)
+
+
+async def require_progress(starts: Mapping[str, Awaitable[None]], *, within_s: float) -> None:
+    """Waits for each workload to start working. Raises NodeFailed with those that are late."""
+    waiting = list(starts)
+
+    async def wait_for(name: str) -> None:
+        await starts[name]
+        waiting.remove(name)
+
+    try:
+        async with asyncio.timeout(within_s):
+            await asyncio.gather(*map(wait_for, starts))
+    except TimeoutError:
+        print_tasks()
+        raise NodeFailed(
+            f"{', '.join(waiting)} made too little progress in {within_s:g} s without faults"
+        ) from None
 
 
 def print_tasks() -> None:

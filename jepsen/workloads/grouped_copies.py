@@ -12,13 +12,16 @@ from jepsen.metrics import http_get
 FOUNDERS = [f"founder-{number}" for number in range(32)]
 _COUNTER = re.compile(r"^quorumq_grouped_copies_total\S* (\S+)$", re.MULTILINE)
 _POLL_S = 0.5
+_SCRAPE_TIMEOUT_S = 30.0  # No node is down yet, but a busy machine can take seconds.
 
 
 async def until_copies_are_grouped(cluster: TestedCluster) -> None:
     """Returns at once if a node runs a release that lacks the feature."""
     while True:
         for node in cluster.nodes.values():
-            status, text = await http_get(node.metrics_endpoint, "/metrics", cluster.access)
+            status, text = await http_get(
+                node.metrics_endpoint, "/metrics", cluster.access, timeout_s=_SCRAPE_TIMEOUT_S
+            )
             counts = [float(count) for count in _COUNTER.findall(text)]
             if any(counts) or (status == 200 and not counts):
                 return

@@ -1,9 +1,14 @@
 """A run ends even if one of its clients never does."""
 
+import asyncio
 import subprocess
 import sys
 
+import pytest
+
+from jepsen.cluster import NodeFailed
 from jepsen.installation import REPOSITORY
+from jepsen.watchdog import require_progress
 
 STUCK_CLIENT = """
 import asyncio, threading
@@ -47,3 +52,11 @@ def test_a_run_that_hangs_fails_and_names_the_operation():
     ended = run(STUCK_RUN)
     assert ended.returncode == 1
     assert "stuck_operation" in ended.stderr
+
+
+async def test_a_run_that_cannot_start_names_the_late_workloads():
+    working, stuck = asyncio.Event(), asyncio.Event()
+    working.set()
+    starts = {"log": working.wait(), "amqp": stuck.wait(), "redis": stuck.wait()}
+    with pytest.raises(NodeFailed, match=r"^amqp, redis made too little progress"):
+        await require_progress(starts, within_s=0.01)
