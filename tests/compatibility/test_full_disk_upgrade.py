@@ -3,6 +3,8 @@
 import os
 import shutil
 
+import pytest
+
 from node.local_cluster import LocalCluster
 from quorumq import connect
 from tests.integration.disks import small_disk
@@ -13,6 +15,7 @@ COUNT = 48
 SETTINGS = {"disk_free_bytes_min": "64MiB", "disk_ballast_bytes": 0}
 
 
+@pytest.mark.exhaustive
 async def test_a_backlog_with_ttls_survives_a_compaction_that_filled_the_disk(release, tmp_path):
     bodies = [os.urandom(BODY_BYTES) for _ in range(COUNT)]
     cluster = LocalCluster(

@@ -18,7 +18,8 @@ STEPS = {
 }
 
 
-@pytest.mark.parametrize("kind", [pytest.param("open", marks=pytest.mark.exhaustive), "logins"])
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("kind", ["open", "logins"])
 async def test_the_step_is_taken_before_a_rolling_upgrade(release, tmp_path, kind):
     (tmp_path / "root.token").write_text("0123456789abcdef" * 2)
     arguments = json.dumps([kind, release("11b16a28").environment, str(tmp_path / "root.token")])

@@ -1,5 +1,7 @@
 """A standalone node starts on the volume of the last release, with its old definitions file."""
 
+import pytest
+
 from quorumq import connect
 from tests.integration.standalone_node import StandaloneNode
 
@@ -25,6 +27,7 @@ async def partitions_of(client, topic):
     return len((await client.admin.describe_topic(topic)).partitions)
 
 
+@pytest.mark.exhaustive
 async def test_the_volume_keeps_its_messages_and_changes(release, tmp_path):
     file = tmp_path / "definitions.yaml"
     file.write_text(DEFINITIONS)

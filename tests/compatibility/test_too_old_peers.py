@@ -18,7 +18,8 @@ from tests.compatibility.stored_data import (
 )
 from tests.compatibility.upgrading import outdated
 from tests.integration.watching import nodes, until_none
-from tests.tiers import tiered
+
+pytestmark = pytest.mark.exhaustive
 
 BOTH_WAYS = "upgrade all nodes to 0.8.0 first, or stop all nodes"
 
@@ -30,9 +31,7 @@ async def start_in_vain(node: LocalNode) -> str:
     return node.last_words()
 
 
-@pytest.mark.parametrize(
-    "commit", tiered(["48456098", "caa75d83", "e3a3ca73", "3060666", "2d91155b"])
-)
+@pytest.mark.parametrize("commit", ["48456098", "caa75d83", "e3a3ca73", "3060666", "2d91155b"])
 async def test_a_rolling_upgrade_is_refused_and_a_majority_upgrades_at_once(
     release: Releases, commit: str
 ) -> None:
@@ -80,7 +79,6 @@ async def test_a_rolling_upgrade_is_refused_and_a_majority_upgrades_at_once(
         await check_data_survived(cluster, before)
 
 
-@pytest.mark.exhaustive
 async def test_a_new_node_does_not_join_an_old_cluster(release: Releases) -> None:
     old = release("e3a3ca73").environment
     cluster = LocalCluster(1)

@@ -37,21 +37,14 @@ async def finish(checks: list) -> None:
         assert await anext(check, "ended") == "ended", f"{check} yields too often"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("commit", "has_mqtt", "package"),
     [
-        pytest.param(
-            "df9194ee", False, upgrade_checks, id="df9194ee", marks=pytest.mark.exhaustive
-        ),
-        pytest.param(
-            "5d78f39d", True, upgrade_checks_22, id="5d78f39d", marks=pytest.mark.exhaustive
-        ),
-        pytest.param(
-            "2d91155b", True, upgrade_checks_24, id="2d91155b", marks=pytest.mark.exhaustive
-        ),
-        pytest.param(
-            "caa75d83", True, upgrade_checks_26, id="caa75d83", marks=pytest.mark.exhaustive
-        ),
+        pytest.param("df9194ee", False, upgrade_checks, id="df9194ee"),
+        pytest.param("5d78f39d", True, upgrade_checks_22, id="5d78f39d"),
+        pytest.param("2d91155b", True, upgrade_checks_24, id="2d91155b"),
+        pytest.param("caa75d83", True, upgrade_checks_26, id="caa75d83"),
         pytest.param("48456098", True, upgrade_checks_27, id="48456098"),
     ],
 )

@@ -10,9 +10,8 @@ from tests.install.checks import check_client, check_server
 from tests.install.environments import Environment, download, run
 from tests.install.projects import CLIENT, SERVER, lowest
 from tests.tidy.source import GENERATED, ROOT
-from tests.tiers import tiered
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(600)]
 
 OLDEST = [lowest(declared) for declared in CLIENT.dependencies]
 (OLDEST_GRPCIO,) = (pin for pin in OLDEST if pin.startswith("grpcio=="))
@@ -36,7 +35,7 @@ def check_channels(environment):
     environment.run("python", "-m", "pytest", "--asyncio-mode=auto", "-Werror:Protobuf", folder)
 
 
-@pytest.mark.parametrize("versions", tiered(PINS))
+@pytest.mark.parametrize("versions", PINS)
 def test_the_client(tmp_path, dist, versions):
     requirements = [*CLIENT.dependencies, *PINS[versions], "pytest-asyncio"]
     environment = Environment(tmp_path, download(requirements, tmp_path / "wheelhouse"))
@@ -46,7 +45,6 @@ def test_the_client(tmp_path, dist, versions):
     check_channels(environment)
 
 
-@pytest.mark.exhaustive
 def test_the_server_beside_a_program_that_needs_protobuf_6(tmp_path, dist):
     wheelhouse = download([*SERVER.dependencies, "protobuf<7"], tmp_path / "wheelhouse")
     environment = Environment(tmp_path, wheelhouse)
@@ -59,7 +57,6 @@ def code_of(module):
     return ast.unparse(ast.parse(module.read_text().replace("(object):", ":")))
 
 
-@pytest.mark.exhaustive
 def test_the_oldest_compiler_generates_the_same_code(tmp_path):
     """This is what allows hatch_build.py to lower the version checks."""
     compiler = tmp_path / "compiler"

@@ -15,7 +15,6 @@ import pytest
 from quorumq import blocking
 from tests.integration.watching import until_none
 from tests.tidy.source import ROOT
-from tests.tiers import tiered
 
 pytestmark = pytest.mark.longer
 
@@ -50,14 +49,13 @@ def billed(worker, count):
     return sorted(line.strip() for line in lines)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "server",
-    tiered(
-        [
-            "uvicorn --fd {} fastapi_shop:app",
-            "gunicorn --bind fd://{} --workers 2 --threads 4 --preload flask_shop:app",
-        ]
-    ),
+    [
+        "uvicorn --fd {} fastapi_shop:app",
+        "gunicorn --bind fd://{} --workers 2 --threads 4 --preload flask_shop:app",
+    ],
     ids=["fastapi", "flask"],
 )
 async def test_an_order_that_is_repeated_after_an_outage_is_billed_once(single_node, start, server):

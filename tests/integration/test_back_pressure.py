@@ -21,7 +21,8 @@ from tests.integration.load import WITHIN_S, leader_of
 from tests.integration.metrics import metrics
 from tests.integration.stubs import Stubs, batch, read_all, stubs
 from tests.integration.watching import until_none
-from tests.tiers import tiered
+
+pytestmark = pytest.mark.exhaustive
 
 RECORD_BYTES = 200_000
 AT_ONCE = 240
@@ -61,7 +62,6 @@ async def some_end(tasks: list[asyncio.Task[str]], count: int) -> None:
             await ended
 
 
-@pytest.mark.exhaustive
 async def test_a_stub_above_the_limits_is_refused(
     cluster: LocalCluster, client: Client, topic: str
 ) -> None:
@@ -100,8 +100,7 @@ async def test_a_stub_above_the_limits_is_refused(
 TIMES_MAX = 6
 
 
-@pytest.mark.longer
-@pytest.mark.parametrize("kind", tiered(["stream", "unary"]))
+@pytest.mark.parametrize("kind", ["stream", "unary"])
 async def test_a_leader_needs_little_more_than_it_was_sent(topic: str, kind: str) -> None:
     """30 records of 1 MB are taken in while its followers stand still. They are there as what was
     produced, as entries, which are also what is sent to both followers, and in RocksDB's buffer."""

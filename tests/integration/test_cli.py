@@ -288,7 +288,7 @@ async def test_without_a_majority_one_can_read_and_nothing_is_stored_within_the_
         assert letters.code == failures.UNAVAILABLE
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 async def test_a_cluster_under_control_ends_at_a_signal_and_says_so() -> None:
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "node.cli.local", "--nodes", "1", "--control"),

@@ -218,6 +218,7 @@ async def test_an_interrupted_command_gives_its_record_back(
     assert (again["value"], again["failed_attempts"]) == ("1", 0)
 
 
+@pytest.mark.exhaustive
 async def test_without_a_majority_nothing_is_taken_for_done(
     three_nodes: LocalCluster, topic: str
 ) -> None:

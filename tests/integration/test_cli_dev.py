@@ -105,6 +105,7 @@ async def test_one_temporary_node(port: int, tmp_path: Path) -> None:
     assert is_free(port)
 
 
+@pytest.mark.exhaustive
 async def test_all_protocols_listen_on_the_given_host(port: int) -> None:
     host = "127.0.0.2"
     async with dev(f"--port={port}", f"--host={host}", "--all") as (process, banner):
@@ -160,6 +161,7 @@ async def test_optional_listeners_move_if_their_port_is_taken_and_can_be_disable
         await process.wait()
 
 
+@pytest.mark.exhaustive
 async def test_a_secure_cluster_stays_secure_after_a_restart(port: int, tmp_path: Path) -> None:
     for offset, options in enumerate((["--secure", f"--port={port}"], [])):
         async with dev(f"--data-dir={tmp_path}", *options) as (process, banner):

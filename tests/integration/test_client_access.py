@@ -213,9 +213,8 @@ async def test_streams_survive_a_token_refresh(tenant: Tenant, tmp_path: Path) -
             assert offsets == list(range(count + 1))
 
 
-@pytest.mark.parametrize(
-    "channel_kind", ["grpc", pytest.param("h2", marks=pytest.mark.exhaustive)], indirect=True
-)
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("channel_kind", ["grpc", "h2"], indirect=True)
 async def test_a_throttled_producer_waits_on_its_node(tenant: Tenant) -> None:
     name, value = tenant.name, bytes(100_000)
     await tenant.grant("produce")

@@ -36,7 +36,7 @@ async def test_the_connection_limit_leaves_a_reserve(
     assert ("ulimit" in caplog.text) == warns
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 async def test_idle_connections_on_every_port_leave_descriptors_for_storage(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -62,7 +62,7 @@ async def test_idle_connections_on_every_port_leave_descriptors_for_storage(
             assert (await late.send("events", b"late")).offset == 66
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 async def test_a_burst_below_calls_max_is_answered(single_node: LocalCluster) -> None:
     """By default, gRPC queues at most 3,000 calls. The burst is no larger than it must be, because
     gRPC also cancels calls that a slow node has not taken within 30 s."""

@@ -10,9 +10,8 @@ from quorumq import connect
 from tests.integration.command import quorumq
 from tests.integration.mirrors import values
 from tests.integration.watching import in_sync, nodes, until_none
-from tests.tiers import tiered
 
-pytestmark = pytest.mark.longer
+pytestmark = pytest.mark.exhaustive
 
 
 def take_snapshot(cluster, node_id):
@@ -50,7 +49,7 @@ async def diverge(cluster, *, changes_catalog):
     await cluster.restart(3, wait=False)
 
 
-@pytest.mark.parametrize("changes_catalog", tiered([False, True]))
+@pytest.mark.parametrize("changes_catalog", [False, True])
 async def test_the_node_is_rebuilt_and_its_records_can_be_read(changes_catalog):
     async with LocalCluster(3) as cluster:
         await diverge(cluster, changes_catalog=changes_catalog)

@@ -102,7 +102,7 @@ async def test_a_node_is_added_and_another_drained(
     assert set(await nodes(client)) == set(members.nodes)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 async def test_a_node_that_is_dead_for_good_is_replaced(
     members: LocalCluster, client: Client, topic: str
 ) -> None:

@@ -56,7 +56,7 @@ async def test_a_slow_handshake_connects(cluster: LocalCluster) -> None:
         assert await client.admin.list_topics() == []
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 async def test_both_ends_close_a_silent_connection(cluster: LocalCluster) -> None:
     endpoint = cluster.nodes[1].client_endpoint
     # With gRPC's default ping timeout, either end would wait for at least 60 s.

@@ -33,6 +33,7 @@ async def store_a_record(servers, **options):
         assert (await client.admin.list_connections()).connections
 
 
+@pytest.mark.exhaustive
 async def test_dev_serves_and_locks_its_ports_and_its_node_ends_with_it(tmp_path):
     (port,) = free_ports(1, span=201)
     async with dev(f"--port={port}", f"--data-dir={tmp_path}", "--set=workers=auto"):
@@ -45,6 +46,7 @@ async def test_dev_serves_and_locks_its_ports_and_its_node_ends_with_it(tmp_path
     assert "Traceback" not in log
 
 
+@pytest.mark.exhaustive
 async def test_the_fixtures_serve_with_tls_and_encryption():
     cluster = Cluster({"nodes": 1, "secure": True, "encrypted": True})
     try:

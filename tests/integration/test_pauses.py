@@ -12,7 +12,6 @@ from quorumq import Client
 from quorumq.v1 import messaging_pb2
 from tests.integration.load import ClientLoad, leader_of
 from tests.integration.stubs import TIMEOUT_S, Stored, Stubs, batch, read_all, stubs
-from tests.tiers import tiered
 
 STALE_REQUESTS = 20
 HOLD_MS = 8_000
@@ -63,8 +62,8 @@ async def test_what_a_stale_leader_is_given_goes_to_the_new_one(
         assert {record.offset: record.value for record in stored[2:]} == told
 
 
-@pytest.mark.longer
-@pytest.mark.parametrize("is_replaced", tiered([True, False]), ids=["one-node", "all-nodes"])
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("is_replaced", [True, False], ids=["one-node", "all-nodes"])
 async def test_a_paused_leader_that_wakes_expires_nobody(
     cluster: LocalCluster, client: Client, topic: str, is_replaced: bool
 ) -> None:

@@ -16,7 +16,7 @@ from tests.integration.command import quorumq
 from tests.integration.planted_text import Planter, found_in, table_keys
 from tests.integration.watching import nodes, until_none
 
-pytestmark = [pytest.mark.longer, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(300)]
 
 PROTOCOLS = dict.fromkeys(("sqs", "kafka", "amqp", "redis", "activemq"), True)
 

@@ -168,6 +168,7 @@ class Connections:
         assert errors == [None]
 
 
+@pytest.mark.exhaustive
 async def test_a_cluster_renews_its_certificate_without_dropping_a_connection(cluster, cas):
     live = cluster.base_dir / "live"
     ports = [port_of(node, name) for node in cluster.nodes.values() for name in CLIENT_PORTS]

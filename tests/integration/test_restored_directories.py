@@ -8,12 +8,11 @@ from node.local_cluster import LocalCluster
 from quorumq import connect
 from tests.integration.mirrors import values
 from tests.integration.watching import until_none
-from tests.tiers import tiered
 
-pytestmark = pytest.mark.longer
+pytestmark = pytest.mark.exhaustive
 
 
-@pytest.mark.parametrize("workers", tiered([1, 2]))
+@pytest.mark.parametrize("workers", [1, 2])
 async def test_all_nodes_continue_with_the_newest_copy(workers):
     sent = []
     async with LocalCluster(3, workers=workers) as cluster:

@@ -16,7 +16,7 @@ from tests.integration.load import PARTITIONS, ClientLoad, Load, StubLoad
 from tests.integration.stubs import Stubs, stubs
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 async def test_no_request_fails_in_a_rolling_restart(
     cluster: LocalCluster, client: Client, topic: str
 ) -> None:

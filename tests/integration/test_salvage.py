@@ -256,9 +256,8 @@ def cut_wal(node, byte_count):
         assert last_synced not in (number for _, number in wal._batches(log))
 
 
-@pytest.mark.parametrize(
-    ("damaged", "workers"), tiered([((1, 2, 3), 1), ((1, 3), 1), ((1, 2, 3), 2)], quick=0, longer=1)
-)
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("damaged", "workers"), [((1, 2, 3), 1), ((1, 3), 1), ((1, 2, 3), 2)])
 @pytest.mark.timeout(300)
 async def test_a_power_failure_costs_only_the_last_writes(damaged, workers):
     random = Random(1)

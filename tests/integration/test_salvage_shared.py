@@ -42,6 +42,7 @@ async def read(cluster, names):
         return {key: [fields[b"f"] for _, fields in await redis.xrange(key)] for key in names}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("page", [b"i", b"tdefault/s1"])
 async def test_a_node_salvages_a_damaged_page_once(page):
     async with LocalCluster(1, settings=SETTINGS, redis=True) as cluster:

@@ -142,6 +142,7 @@ async def test_a_token_for_another_audience_is_refused(nodes, provider):
     assert "Audience" in answer.body["error"]["message"]
 
 
+@pytest.mark.exhaustive
 async def test_a_session_follows_its_account_and_survives_an_outage(nodes, provider):
     provider.lifetime_s = 6
     browser = await sign_in(nodes, provider)

@@ -31,7 +31,7 @@ async def how_it_ends(call: Any) -> grpc.StatusCode | None:
     raise AssertionError("a Read that follows ended by itself")
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 async def test_who_takes_nothing_makes_room_for_who_reads(tmp_path: Path) -> None:
     settings = {"read_inflight_bytes_max": 1 << 20}
     async with (

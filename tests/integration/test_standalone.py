@@ -21,6 +21,7 @@ def node(tmp_path):
     return StandaloneNode(tmp_path)
 
 
+@pytest.mark.exhaustive
 async def test_the_default_user_is_created_once_and_keeps_authentication_on(node, tmp_path):
     (tmp_path / "password").write_text(f"{PASSWORD}\n")
     from_file = {"default_user": "admin", "default_password_file": tmp_path / "password"}

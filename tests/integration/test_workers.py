@@ -23,6 +23,8 @@ from tests.integration.metrics import get, metrics
 from tests.integration.sqs_calls import SqsCalls
 from tests.integration.watching import ended, until_none
 
+pytestmark = pytest.mark.exhaustive
+
 PARTITIONS = 6
 VALUES = [b"%d" % number for number in range(24)]
 WITHIN_S = 90.0
@@ -53,7 +55,6 @@ async def exit_code_of(node: LocalNode) -> int:
     return await node.wait_ended(timeout_s=WITHIN_S)
 
 
-@pytest.mark.longer
 @pytest.mark.timeout(300)
 async def test_a_worker_is_added_crashes_alone_and_retires() -> None:
     async with LocalCluster(1) as cluster:
@@ -94,7 +95,6 @@ async def test_a_worker_is_added_crashes_alone_and_retires() -> None:
         assert await cluster.stop_node(1) == startup.EXIT_OK
 
 
-@pytest.mark.exhaustive
 @pytest.mark.timeout(600)
 async def test_any_worker_continues_what_another_began(tmp_path: Path) -> None:
     (first,) = free_ports(1, span=2)
@@ -133,7 +133,6 @@ async def test_any_worker_continues_what_another_began(tmp_path: Path) -> None:
         await cluster.close()
 
 
-@pytest.mark.exhaustive
 @pytest.mark.timeout(600)
 async def test_conflicts_and_bad_data_end_the_node_with_their_codes(tmp_path: Path) -> None:
     cluster = LocalCluster(1, workers=2, http=True, sqs=True, amqp=True, kafka=True)
@@ -165,7 +164,6 @@ async def test_conflicts_and_bad_data_end_the_node_with_their_codes(tmp_path: Pa
         await cluster.close()
 
 
-@pytest.mark.exhaustive
 @pytest.mark.timeout(600)
 async def test_workers_replicate_over_tls_and_a_removed_node_keeps_its_data() -> None:
     cluster = LocalCluster(3, workers=2, secure=True, settings={"dead_after_ms": 1_000})
@@ -193,7 +191,6 @@ async def test_workers_replicate_over_tls_and_a_removed_node_keeps_its_data() ->
         await cluster.close()
 
 
-@pytest.mark.exhaustive
 @pytest.mark.timeout(600)
 async def test_other_brokers_clients_reach_all_workers() -> None:
     cluster = LocalCluster(1, workers=2, sqs=True, amqp=True, kafka=True)
@@ -240,7 +237,6 @@ def pass_through_amqp(url: str, value: bytes) -> bytes:
         return next(receiving.consume(queue, inactivity_timeout=WITHIN_S))[2]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.timeout(600)
 async def test_workers_follow_their_node_out_of_a_cluster_founded_by_mistake() -> None:
     async with LocalCluster(3, settings={"dead_after_ms": 1_000}) as cluster:

@@ -193,6 +193,7 @@ async def test_holes_survive_a_restore_and_a_restart(tmp_path):
         await eventually(lambda: trimmed("copy"))
 
 
+@pytest.mark.exhaustive
 async def test_killed_and_concurrent_commands_leave_a_store_that_can_be_pruned(
     cluster, client, tmp_path
 ):

@@ -10,7 +10,7 @@ from node.cli.framework import failures
 from tests.integration.backups import contents, produce
 from tests.integration.command import quorumq
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(300)]
 
 
 async def test_all_commands_work_with_an_object_store(cluster, client, s3, monkeypatch):
@@ -45,7 +45,6 @@ async def test_all_commands_work_with_an_object_store(cluster, client, s3, monke
     assert "wrong-secret" not in denied.err
 
 
-@pytest.mark.exhaustive
 async def test_an_object_store_holds_encrypted_backups(cluster, client, s3, monkeypatch):
     async def backup(command, *arguments):
         store = f"s3://{BUCKET}/sealed", "--s3-endpoint", s3.endpoint

@@ -122,6 +122,7 @@ async def test_a_stop_stores_the_input_that_the_node_has_not_read_yet(table):
     await table.check_stored(dict.fromkeys(writers, 202))
 
 
+@pytest.mark.exhaustive
 async def test_a_client_with_a_renewed_credential_sees_only_what_its_library_retries(table):
     senders = await table.created()
     pollers = await table.created(lambda kind: hasattr(kind, "poll"))
@@ -151,6 +152,7 @@ async def test_a_client_with_a_renewed_credential_sees_only_what_its_library_ret
     await table.check_stored(counts)
 
 
+@pytest.mark.exhaustive
 async def test_the_messages_of_a_vanished_client_return_and_silent_clients_stay(table):
     vanishing = await table.created()
     idle = [table.like(client) for client in vanishing]
@@ -192,6 +194,7 @@ async def test_the_messages_of_a_vanished_client_return_and_silent_clients_stay(
     assert busy.wire.port in await table.open_ports()
 
 
+@pytest.mark.exhaustive
 async def test_a_port_at_its_limit_is_logged_counted_and_reported_until_it_has_room(table):
     clients = await table.created()
     assert not await table.limit_warnings()

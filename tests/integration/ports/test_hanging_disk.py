@@ -15,7 +15,7 @@ from tests.integration.metrics import get
 from tests.integration.ports.clients import Retried, Site
 from tests.integration.ports.table import Table
 
-pytestmark = pytest.mark.longer
+pytestmark = pytest.mark.exhaustive
 
 
 async def until(condition):
@@ -50,7 +50,7 @@ async def send_until_sent_away(client):
             await keep_sending(client)
 
 
-@pytest.mark.parametrize("workers", [1, pytest.param(2, marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("workers", [1, 2])
 async def test_every_port_turns_its_clients_away_until_the_disk_works(tmp_path, workers):
     token_file, flag = tmp_path / "root.token", tmp_path / "hangs"
     token_file.write_text(uuid4().hex + uuid4().hex)

@@ -4,12 +4,15 @@ import asyncio
 import os
 import re
 
+import pytest
 import pytest_asyncio
 from playwright.async_api import expect
 
 from node.local_cluster import LocalCluster
 from quorumq import connect
 from tests.integration.command import quorumq
+
+pytestmark = pytest.mark.exhaustive
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")

@@ -4,6 +4,7 @@ import asyncio
 import zlib
 from contextlib import closing
 
+import pytest
 from playwright.async_api import expect
 
 from node.base.filters.java_values import JavaFloat
@@ -13,6 +14,8 @@ from node.protocols.activemq.openwire.primitive_maps import write_map
 from tests.activemq.stomp.peer import peers
 from tests.real_nodes import cluster_fixture
 from tests.simulation.openwire.client import text_content, wire_format
+
+pytestmark = pytest.mark.exhaustive
 
 MARKUP = "<b>eu</b>"
 SELECTOR = f"region = '{MARKUP}'"

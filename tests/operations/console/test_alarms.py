@@ -17,7 +17,7 @@ from tests.integration.command import quorumq
 from tests.integration.metrics import get
 from tests.real_nodes import cluster_fixture
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(300)]
 
 cluster = cluster_fixture(http=True, kafka=True, scope="module")
 
@@ -36,7 +36,6 @@ def kafka_consumer(cluster, group, topic):
     return closing(consumer)
 
 
-@pytest.mark.exhaustive
 async def test_a_new_group_on_an_old_topic_has_no_offset(console, client, cluster):
     await client.admin.create_topic("old")
     async with client.producer("old") as producer:
@@ -73,7 +72,6 @@ def keep_up(cluster, consumer, seconds):
     return read / seconds
 
 
-@pytest.mark.exhaustive
 async def test_a_group_that_keeps_up_has_a_rate_and_no_problem(console, client, cluster):
     await client.admin.create_topic("live")
     with await asyncio.to_thread(kafka_consumer, cluster, "follower", "live") as consumer:
@@ -89,7 +87,6 @@ async def test_a_group_that_keeps_up_has_a_rate_and_no_problem(console, client, 
     await client.admin.delete_topic("live")
 
 
-@pytest.mark.exhaustive
 async def test_a_delayed_record_has_no_age_and_hides_none(console, client):
     await client.admin.create_topic("mail")
     await client.admin.create_subscription("mail", "workers", kind="queue")
@@ -106,7 +103,6 @@ async def test_a_delayed_record_has_no_age_and_hides_none(console, client):
     await client.admin.delete_topic("mail")
 
 
-@pytest.mark.exhaustive
 async def test_a_paused_mirror_has_an_unknown_lag(console, client, cluster):
     async with LocalCluster(1) as source, connect(source.servers) as there:
         await there.admin.create_topic("copied")

@@ -19,7 +19,7 @@ from tests.operations.console.driver import PROXY_HOST
 from tests.operations.nginx import nginx
 from tests.real_nodes import cluster_fixture
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(300)]
 
 GROUP = "<img src=x>/../a%2Fb?c#d"
 
@@ -161,7 +161,6 @@ async def test_the_list_of_queues_has_types_policies_and_dead_letter_targets(
     await expect(console.main.get_by_role("heading", level=1)).to_have_text("parked")
 
 
-@pytest.mark.exhaustive
 async def test_a_filter_finds_records_in_rounds(console, client, cluster):
     await client.admin.create_topic("visits", partitions=1)
     async with client.producer("visits") as producer:
@@ -203,7 +202,6 @@ async def test_a_filter_reads_bodies_and_names_what_it_has_skipped(console, clie
     await expect(console.row("Records", "id")).to_have_text([re.compile("wanted")])
 
 
-@pytest.mark.exhaustive
 async def test_a_consumer_group_is_deleted(console, client, cluster):
     def commit(group):
         consumer = Consumer({"bootstrap.servers": cluster.kafka_bootstrap, "group.id": group})

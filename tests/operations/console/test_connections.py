@@ -19,7 +19,7 @@ from quorumq.v1 import messaging_pb2, messaging_pb2_grpc
 from tests.integration.command import quorumq
 from tests.real_nodes import cluster_fixture
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(300)]
 
 QUEUE = "mail:outbound"
 MARKUP = "<b>mailer</b>"
@@ -47,7 +47,6 @@ async def amqp_consumer(node, name, on_message):
     return connection, channel
 
 
-@pytest.mark.exhaustive
 async def test_a_stuck_amqp_consumer_is_found_by_its_address_and_closed(console, cluster, client):
     held, completed = asyncio.Queue(), asyncio.Queue()
 

@@ -10,7 +10,7 @@ from playwright.async_api import expect
 from tests.integration.command import quorumq
 from tests.real_nodes import cluster_fixture
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(300)]
 
 FILE = """
 topics: [{name: orders, namespace: shop, partitions: 1, retention_ms: 1d}]

@@ -1,8 +1,11 @@
 """An operator finds out in the console what became of a queue and of unroutable messages."""
 
+import pytest
 from playwright.async_api import expect
 
 from tests.integration.watching import until_none
+
+pytestmark = pytest.mark.exhaustive
 
 MARKUP = "<b>typo</b>"
 

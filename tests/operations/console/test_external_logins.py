@@ -5,7 +5,7 @@ from playwright.async_api import expect
 
 from tests.logins.nodes import ACCOUNTS, logins_fixture
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(300)]
 
 logins = logins_fixture(http=True)
 

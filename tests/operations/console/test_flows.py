@@ -105,6 +105,7 @@ async def test_topics_and_subscriptions_are_created_edited_and_deleted(console, 
     assert "shop/cart" not in [topic.name for topic in await client.admin.list_topics()]
 
 
+@pytest.mark.exhaustive
 async def test_a_topic_is_compacted_and_gets_more_partitions(console, client):
     await client.admin.create_topic("profiles")
     for value in (b"first", b"second"):
@@ -169,6 +170,7 @@ async def test_records_are_published_searched_and_shown_in_each_format(console, 
     await console.shows("Read 400 records.")
 
 
+@pytest.mark.exhaustive
 async def test_leases_are_released_and_consumers_disconnected(console, client):
     await create_queue(client, "renders")
     await client.send("renders", b"frame")
@@ -186,6 +188,7 @@ async def test_leases_are_released_and_consumers_disconnected(console, client):
         await console.shows("Ended the session and released 1 record.")
 
 
+@pytest.mark.exhaustive
 async def test_a_record_is_cancelled_and_a_slow_redrive_stopped(console, client):
     await create_queue(client, "exports", attempts=1)
     await fail_jobs(client, "exports", {f"job-{it}": "Disk full" for it in range(60)})
@@ -208,6 +211,7 @@ async def test_a_record_is_cancelled_and_a_slow_redrive_stopped(console, client)
     await expect(console.row("Operations", "exports-failed")).to_contain_text("Cancelled")
 
 
+@pytest.mark.exhaustive
 async def test_a_leader_is_moved_and_a_node_drained_and_returned(console, client):
     await client.admin.create_topic("placed")
     await console.open("topics/placed/partitions")
@@ -266,6 +270,7 @@ async def check_text(console):
     await expect(console.page.locator("#injected, img[src=x]")).to_have_count(0)
 
 
+@pytest.mark.exhaustive
 async def test_the_keyboard_reaches_a_topic_and_dialogs_return_the_focus(console, client):
     await client.admin.create_topic("keyboard-topic")
     await console.open("operations")

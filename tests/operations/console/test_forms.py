@@ -8,7 +8,7 @@ from playwright.async_api import expect
 
 from tests.real_nodes import cluster_fixture
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(300)]
 
 cluster = cluster_fixture(1, http=True, amqp=True, scope="module")
 

@@ -5,7 +5,7 @@ import pytest
 from quorumq.partitioner import kafka_partition_of, librdkafka_partition_of
 from quorumq.v1.admin_pb2 import KEY_HASH_CRC32
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(300)]
 KEYS = [b"customer-%d" % number for number in range(20)]
 
 

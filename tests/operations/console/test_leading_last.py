@@ -1,6 +1,10 @@
 """The console marks a node that has the setting leads_last."""
 
+import pytest
+
 from tests.real_nodes import cluster_fixture
+
+pytestmark = pytest.mark.exhaustive
 
 cluster = cluster_fixture(1, http=True, settings={"leads_last": "true"}, scope="module")
 

@@ -2,12 +2,15 @@
 
 import re
 
+import pytest
 import pytest_asyncio
 from playwright.async_api import expect
 
 from node.local_cluster import LocalCluster
 from tests.activemq.stomp.peer import peers
 from tests.integration.command import quorumq
+
+pytestmark = pytest.mark.exhaustive
 
 NAME = "durable:app:d"
 

@@ -7,6 +7,8 @@ import quorumq
 from node.local_cluster import LocalCluster
 from tests.real_nodes import cluster_fixture
 
+pytestmark = pytest.mark.exhaustive
+
 PATTERN = "orders|<b>x</b>"
 
 
@@ -56,7 +58,6 @@ async def test_a_mirror_is_paused_resumed_and_promoted_after_its_source_is_lost(
     assert (await client.send("orders", b"2")).offset == 1
 
 
-@pytest.mark.exhaustive
 async def test_a_forced_drain_does_not_say_that_nothing_is_missing(console, client):
     async with LocalCluster(1, activemq=True) as source:
         address = f"stomp://{source.nodes[1].stomp_endpoint}"

@@ -10,9 +10,8 @@ import pytest
 from playwright.async_api import expect
 
 from tests.real_nodes import cluster_fixture
-from tests.tiers import tiered
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(300)]
 
 LONG = "billing.invoices.reminders.second-notice.retry"
 
@@ -90,7 +89,7 @@ async def test_a_name_is_shown_whole_and_found_as_it_is_shown(console, cluster):
     await expect(console.dialog.get_by_role("option").first).to_contain_text("shop/eu/gone")
 
 
-@pytest.mark.parametrize("vhost", tiered(["depot/eu", "depot us"]))
+@pytest.mark.parametrize("vhost", ["depot/eu", "depot us"])
 async def test_a_policy_applies_in_its_virtual_host(console, cluster, client, vhost):
     await client.routing.declare_queue("readings")
     await client.mqtt.set_mapping("readings/#", topic="readings")

@@ -1,6 +1,9 @@
 """An operator sets a policy in the console, after seeing what it deletes."""
 
+import pytest
 from playwright.async_api import expect
+
+pytestmark = pytest.mark.exhaustive
 
 MARKUP = "<b>short</b>"
 

@@ -13,7 +13,7 @@ from tests.integration.watching import until_none
 from tests.mqtt.device import Device
 from tests.real_nodes import cluster_fixture
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(300)]
 
 cluster = cluster_fixture(1, http=True, mqtt=True, scope="module")
 
@@ -77,7 +77,6 @@ async def test_partitions_are_merged_by_time(console, client, cluster):
     assert "only the first 100 are listed" in warning
 
 
-@pytest.mark.exhaustive
 async def test_more_partitions_than_a_request_can_name_are_merged(console, client):
     await client.admin.create_topic("wide", partitions=102)
     sent = await send_in_turns(client, "wide", (101, 0, 100, 1), rounds=15, each=9)
@@ -107,7 +106,6 @@ async def test_dead_letters_are_listed_oldest_first(client, cluster):
     assert "only the first 6 are listed" in warning
 
 
-@pytest.mark.exhaustive
 async def test_a_search_covers_a_busy_partition_and_escaped_text(console, client):
     await client.admin.create_topic("cities", partitions=12)
     city = json.dumps({"city": "Москва"})

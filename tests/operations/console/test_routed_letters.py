@@ -7,7 +7,7 @@ from tests.integration.command import quorumq
 from tests.integration.watching import until_none
 from tests.real_nodes import cluster_fixture
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(300)]
 
 
 cluster = cluster_fixture(1, http=True, scope="module")

@@ -16,7 +16,7 @@ from node.definitions.source import DefinitionsSource
 from node.store.metadata.topics.names import escape
 from tests.real_nodes import cluster_fixture
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(300)]
 
 QUEUE = "<img src=x>/jobs"
 LONG = "очередь/" * 17
@@ -87,7 +87,6 @@ async def jump(console, text, kind):
     await console.page.get_by_role("option").filter(has_text=re.compile(f"{kind}$")).first.click()
 
 
-@pytest.mark.exhaustive
 async def test_queues_keep_their_names_and_their_figures_in_view(console, client):
     for name in ("mail:outbound", LONG):
         await client.routing.declare_queue(name)

@@ -1,6 +1,9 @@
 """An operator finds a blocked schedule in the console, and ends it."""
 
+import pytest
 from playwright.async_api import expect
+
+pytestmark = pytest.mark.exhaustive
 
 MARKUP = "<b>nightly</b>"
 

@@ -15,7 +15,7 @@ from tests.operations.console.driver import PATIENCE_MS, TRACK_ROUTES, Console
 from tests.operations.console.single_sign_on import BUTTON
 from tests.operations.nginx import nginx
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(300)]
 
 PASSWORD = "correct horse"
 # A paused node does not complete the TLS handshake, and nginx then tries the next.
@@ -79,7 +79,6 @@ async def finish_the_topic(console, name):
     await console.shows(name)
 
 
-@pytest.mark.exhaustive
 async def test_a_form_survives_the_death_of_the_node_and_a_rolling_restart(
     console, cluster, provider
 ):
@@ -150,14 +149,12 @@ async def test_a_sign_out_that_reaches_no_node_says_so(console, cluster):
     assert await statuses(cluster, cookie) == [200] * 3
 
 
-@pytest.mark.exhaustive
 async def test_the_sign_in_page_explains_a_cookie_that_has_expired(console):
     await sign_in(console)
     await console.page.context.clear_cookies()
     await console.shows("The session has ended: it has reached its time limit")
 
 
-@pytest.mark.exhaustive
 async def test_the_console_recovers_from_a_pause_of_the_node(console, cluster):
     node_id, cookie = await sign_in(console)
     await begin_a_topic(console, "typed-meanwhile")

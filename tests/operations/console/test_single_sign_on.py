@@ -10,7 +10,7 @@ from tests.integration.watching import until_none
 from tests.operations.console.single_sign_on import BUTTON, proxied_console
 from tests.operations.keycloak import REALM, Keycloak
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(900)]
 
 VIEW = "topics/orders/subscriptions"
 
@@ -109,7 +109,6 @@ async def outlive_the_token(console):
     await until_none(is_within_the_first_token, within_s=120)
 
 
-@pytest.mark.exhaustive
 async def test_a_person_signs_in_at_keycloak_outlives_the_token_and_signs_out(browser, tmp_path):
     (secret_file := tmp_path / "secret").write_text("the secret\n")
     async with Keycloak(tmp_path).running() as keycloak:

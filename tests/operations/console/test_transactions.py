@@ -7,6 +7,8 @@ from node.cli.framework import failures
 from quorumq.errors import TransactionAborted
 from tests.integration.command import quorumq
 
+pytestmark = pytest.mark.exhaustive
+
 MARKUP = "<b>importer</b>"
 
 

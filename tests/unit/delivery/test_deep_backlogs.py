@@ -107,6 +107,7 @@ async def test_a_fixed_ttl_with_slow_arrivals_over_days(tmp_path, costs):
     assert daily_costs[5] < 1.2 * daily_costs[2]
 
 
+@pytest.mark.exhaustive
 async def test_the_rows_of_an_earlier_version_are_merged(tmp_path, monkeypatch):
     monkeypatch.setattr(room, "QUEUE_ROWS_MAX", 2_000)
     monkeypatch.setattr(budget, "STAGE_NS", 20_000)
