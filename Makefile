@@ -128,8 +128,9 @@ coverage: setup ## List the branches of replication and storage that COVERAGE_TE
 test-compatibility: CLUSTERS = 4
 stress: stress-simulated stress-real ## Run the long tests: more seeds, and faults on real processes
 
-stress-simulated: setup ## Run all simulations, which use virtual time
-	$(PYTEST_IN_PROCESS) tests/simulation tests/stress/test_seeds.py
+stress-simulated: setup ## Run the simulations that `make test` omits; they use virtual time
+	$(PYTEST_IN_PROCESS) -m '$(BEYOND_QUICK)' $(CORE_SIMULATIONS)
+	$(PYTEST_IN_PROCESS) $(CORE_SIMULATIONS:%=--ignore %) tests/simulation tests/stress/test_seeds.py
 
 stress-real: setup ## Run the long tests that use real time
 	$(PYTEST_IN_PROCESS) -m '$(BEYOND_QUICK)' $(IN_PROCESS_TESTS)

@@ -133,7 +133,7 @@ def test_a_cancelled_timer_does_not_hide_a_deadlock_or_move_time() -> None:
         run_simulation(main, 1)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 def test_spinning_without_time_is_a_livelock() -> None:
     async def main(_: random.Random) -> None:
         while True:  # noqa: ASYNC110

@@ -201,7 +201,7 @@ async def both_accounts(client):
     return queue, stream
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @PLACEMENTS
 @with_backups(nodes=3)
 async def test_accounts_survive_a_restore_a_move_a_restart_and_a_failover(scene, *, placement):

@@ -76,7 +76,7 @@ async def operate(cluster: SimCluster, cancelled: set[Place]) -> None:
             await ask(cluster, node_id, methods.RELEASE_LEASES, release)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(3))
 @with_topic(partitions=PARTITIONS)
 async def test_every_record_is_processed_or_cancelled(cluster: SimCluster, *, seed: int) -> None:

@@ -12,7 +12,6 @@ from tests.simulation.admin_harness import ask, create, produce, refused
 from tests.simulation.cluster import SimCluster, SimNode
 from tests.simulation.harness import simulated
 from tests.simulation.replica.test_failing_replicas import forget_leading
-from tests.tiers import tiered
 
 SUCCEEDED = pb.OPERATION_STATE_SUCCEEDED
 
@@ -48,7 +47,7 @@ async def replica_nodes(cluster: SimCluster, node_id: int, topic: str) -> list[l
     return [list(partition.replica_node_ids) for partition in metadata.topics[0].partitions]
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @simulated
 async def test_a_node_is_added_gets_its_share_and_is_drained_and_removed(cluster: SimCluster):
     await create(cluster, 1, "t", partitions=4)
@@ -85,7 +84,7 @@ async def test_a_node_is_added_gets_its_share_and_is_drained_and_removed(cluster
     ]
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @simulated(nodes=4)
 async def test_a_dead_node_is_removed_and_its_replicas_are_made_anew(cluster: SimCluster) -> None:
     await create(cluster, 1, "t", partitions=2)
@@ -236,8 +235,8 @@ async def loads(cluster: SimCluster, node_id: int) -> tuple[int, int]:
     return held, sum(one.leader.node_id == node_id for one in partitions)
 
 
-@pytest.mark.longer
-@pytest.mark.parametrize("is_down", tiered([False, True]))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("is_down", [False, True])
 @simulated(nodes=4)
 async def test_a_node_that_returns_to_service_is_refilled(cluster: SimCluster, *, is_down) -> None:
     await create(cluster, 1, "t", partitions=8)

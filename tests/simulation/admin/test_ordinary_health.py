@@ -10,7 +10,7 @@ from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.harness import simulated
 from tests.simulation.health import resource_warnings
 
-pytestmark = pytest.mark.longer
+pytestmark = pytest.mark.exhaustive
 
 
 @asynccontextmanager

@@ -173,7 +173,7 @@ async def test_one_record_from_the_middle_of_a_batch(cluster: SimCluster) -> Non
         assert got.leader_epoch > 0
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @simulated
 async def test_a_record_of_16_mib_passes_between_nodes(cluster: SimCluster) -> None:
     size = (16 << 20) - 100

@@ -35,7 +35,7 @@ async def factors(client: Client) -> dict[str, tuple[int, int]]:
     }
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @simulated(nodes=1)
 async def test_defaults_follow_the_cluster_and_chosen_factors_are_reported(cluster: SimCluster):
     async with await ClusterBackend(cluster).connect() as client:
@@ -87,7 +87,7 @@ async def test_adding_the_third_node_ends_only_when_the_topic_has_three_voters(c
     assert len(catalog.group(group_id).observed.voters) == 3
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 def test_a_topic_restored_on_too_few_nodes_regains_its_factor() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with await ClusterBackend(cluster).connect() as client:

@@ -14,7 +14,6 @@ from tests.conformance.delivery_backends import with_client
 from tests.simulation.admin.monitoring_harness import Shop, shop
 from tests.simulation.api.adapters import ANYONE, api_of
 from tests.simulation.groups.harness import SimulatedMember
-from tests.tiers import tiered
 
 pytestmark = pytest.mark.longer
 
@@ -45,6 +44,7 @@ async def ages_ms(s):
     return (await progress(s)).oldest_unsettled_ms, figures.oldest_unsettled_ms
 
 
+@pytest.mark.exhaustive
 @shop
 async def test_a_delayed_record_has_no_age_until_it_is_due(s):
     await s.queue()
@@ -59,6 +59,7 @@ async def test_a_delayed_record_has_no_age_until_it_is_due(s):
     assert all(age_ms < 10_000 for age_ms in await ages_ms(s))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_delayed_first", [False, True])
 @shop
 async def test_a_delayed_record_does_not_hide_a_stuck_consumer(s, *, is_delayed_first, monkeypatch):
@@ -81,6 +82,7 @@ async def test_a_delayed_record_does_not_hide_a_stuck_consumer(s, *, is_delayed_
         assert await ages_ms(s) == (0, 0)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("batches", [1, 400])
 @shop
 async def test_a_redrive_adds_nothing_to_the_backlog_of_another_subscription(s, *, batches):
@@ -143,7 +145,8 @@ async def follow(s, *, seconds, commit_every_s, share):
     return seen
 
 
-@pytest.mark.parametrize("commit_every_s", tiered([5, 50]))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("commit_every_s", [5, 50])
 @with_history
 async def test_a_group_that_keeps_up_is_no_problem(s, *, commit_every_s):
     assert not any(await follow(s, seconds=100, commit_every_s=commit_every_s, share=1))

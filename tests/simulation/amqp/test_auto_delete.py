@@ -30,8 +30,8 @@ async def subscribe(channel, **flags):
     return tag
 
 
-@pytest.mark.longer
-@pytest.mark.parametrize("exclusive", tiered([False, True], longer=1))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("exclusive", [False, True])
 @with_amqp
 async def test_the_queue_and_its_exchanges_are_gone_when_the_departure_is_confirmed(
     cluster, *, exclusive
@@ -47,8 +47,8 @@ async def test_the_queue_and_its_exchanges_are_gone_when_the_departure_is_confir
         assert is_gone(cluster)
 
 
-@pytest.mark.longer
-@pytest.mark.parametrize("exclusive", tiered([False, True]))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("exclusive", [False, True])
 @with_amqp
 async def test_a_client_starts_again_on_any_node_after_its_socket_broke(cluster, *, exclusive):
     for node_id in (1, 1, 2, 2, 3, 3, 1, 3, 2, 1):
@@ -57,8 +57,8 @@ async def test_a_client_starts_again_on_any_node_after_its_socket_broke(cluster,
         channel.client.drop()
 
 
-@pytest.mark.longer
-@pytest.mark.parametrize("exclusive", tiered([True, False]))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("exclusive", [True, False])
 @with_amqp
 async def test_a_client_starts_again_after_its_node_was_killed(cluster, *, exclusive):
     await subscribe(await cluster.channel(1), exclusive=exclusive)

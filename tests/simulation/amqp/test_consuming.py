@@ -64,7 +64,7 @@ async def check_transaction(channel, queue):
     channel.ack(2)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("exclusive", [False, True])
 @with_amqp
 async def test_consuming_settling_and_closing(cluster, *, exclusive):

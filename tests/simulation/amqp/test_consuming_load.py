@@ -138,7 +138,7 @@ async def test_a_consumer_outlives_its_session_and_leaves_none_behind(cluster):
     assert queue.sessions == queue.leases == queue.waiting == {}
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(1, 3))
 @with_amqp
 async def test_consumers_of_several_partitions_survive_the_loss_of_leaders(cluster, *, seed):
@@ -183,7 +183,7 @@ async def test_consumers_of_several_partitions_survive_the_loss_of_leaders(clust
     assert await (await cluster.channel(1)).count("q") == 0
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(1, 3))
 @with_amqp
 async def test_one_consumer_keeps_its_order_through_pauses_counts_and_transfers(cluster, *, seed):

@@ -15,7 +15,8 @@ JOBS = 600
 PREFETCH = 50
 
 
-@pytest.mark.parametrize("seed", tiered(range(5), quick=0, longer=2))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", range(5))
 def test_the_count_is_exact_although_leasing_ahead_ends_during_it(seed):
     async def scenario(random):
         cluster = AmqpCluster(random, nodes=3, sync_delay_s=lambda: random.uniform(0.004, 0.04))

@@ -239,6 +239,7 @@ async def test_an_export_keeps_limits_that_were_changed_after_the_declaration(
     assert await streams.read(cluster, queue="forever") == [b"kept"]
 
 
+@pytest.mark.exhaustive
 @longer
 @with_clients
 async def test_a_quorum_queue_dead_letters_after_twenty_returns(cluster, channel, client):

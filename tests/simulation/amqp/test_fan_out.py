@@ -53,7 +53,7 @@ async def as_dead_letters(cluster):
     await asyncio.sleep(1)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("publish", [with_confirms, in_a_transaction, as_dead_letters])
 @with_amqp
 async def test_a_burst_reaches_every_queue_of_a_wide_fanout(cluster, *, publish):

@@ -48,7 +48,7 @@ async def test_a_publisher_is_blocked_until_there_is_space_and_loses_nothing(
     assert await bodies(cluster, "q") == sent
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_amqp
 async def test_a_message_that_has_waited_a_minute_is_refused_and_not_stored(cluster):
     channel, plain = await confirming(cluster), await cluster.channel()
@@ -98,7 +98,7 @@ async def with_backlog(cluster, name, **arguments):
     return channel
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_amqp
 async def test_an_abandoned_queue_blocks_only_its_own_publishers_and_they_lose_nothing(cluster):
     filler, other = await with_backlog(cluster, "abandoned"), await confirming(cluster)

@@ -20,8 +20,8 @@ from tests.simulation.amqp.harness import with_amqp
 from tests.simulation.api.declared import Declared
 
 
-@pytest.mark.longer
-@pytest.mark.parametrize("no_ack", [False, pytest.param(True, marks=pytest.mark.longer)])
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("no_ack", [False, True])
 @with_amqp
 async def test_gets_share_entries_and_end_exactly(cluster, *, no_ack):
     async def poll(channel, count):
@@ -49,7 +49,7 @@ async def test_gets_share_entries_and_end_exactly(cluster, *, no_ack):
     assert await channel.get("q") is None
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_amqp
 async def test_a_message_that_expires_on_the_node_is_not_delivered(cluster):
     worker = await cluster.channel(1)
@@ -70,7 +70,7 @@ async def test_a_message_that_expires_on_the_node_is_not_delivered(cluster):
     assert queue_of(cluster).dropped.ttl == 600 - done - 1
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_amqp
 async def test_leasing_ahead_costs_a_message_one_delivery_at_most(cluster):
     last = await cluster.channel(3)
@@ -133,7 +133,7 @@ async def test_the_next_single_active_consumer_continues_in_order(cluster):
     assert sum(message.redelivered for message in seen) == 1
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_amqp
 async def test_a_worker_reads_the_exact_depth_and_keeps_leasing_ahead(cluster):
     worker = await cluster.channel(1)
@@ -149,7 +149,7 @@ async def test_a_worker_reads_the_exact_depth_and_keeps_leasing_ahead(cluster):
     assert sum(map(bool, buffered)) > 100
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_amqp
 async def test_concurrent_gets_and_counts_share_entries(cluster):
     async def poll(channel):

@@ -82,7 +82,7 @@ async def test_a_failover_neither_loses_nor_repeats_nor_reorders_messages(cluste
     assert await bodies(cluster, "jobs", survivor) == sent
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_amqp
 async def test_nothing_is_confirmed_without_a_quorum(cluster):
     await (await cluster.channel()).declare("jobs", durable=True)

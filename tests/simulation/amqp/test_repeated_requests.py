@@ -10,7 +10,7 @@ from tests.simulation.amqp.harness import with_amqp
 from tests.simulation.entries.harness import leading
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_amqp(nodes=3)
 async def test_repeated_declarations_restore_what_another_node_has_deleted(cluster):
     channels = [await cluster.channel(node_id) for node_id in cluster.nodes]

@@ -18,7 +18,6 @@ from tests.simulation.amqp.consumers import (
 from tests.simulation.amqp.harness import with_amqp
 from tests.simulation.api.declared import Declared
 from tests.simulation.shared.harness import lead_on
-from tests.tiers import tiered
 
 QUORUM = {"x-queue-type": "quorum"}
 ARGUMENTS = [
@@ -59,7 +58,8 @@ async def work_in_order(cluster, channel, wanted):
     return requeues
 
 
-@pytest.mark.parametrize("arguments", tiered(ARGUMENTS, longer=1))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("arguments", ARGUMENTS)
 @with_amqp
 async def test_a_requeued_message_comes_next_while_the_queue_changes(cluster, *, arguments):
     async def publish():
@@ -84,7 +84,7 @@ async def test_a_requeued_message_comes_next_while_the_queue_changes(cluster, *,
     assert queue_of(cluster).dropped.attempt_limit == 0
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_amqp
 async def test_a_requeue_survives_the_death_of_the_leader_at_any_moment(cluster):
     channel = await cluster.channel(1)
@@ -125,7 +125,7 @@ async def test_several_requeues_return_in_the_order_of_the_queue(cluster):
     assert numbers(await received(worker)) == [0, 3, 4, 5]
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_amqp
 async def test_workers_on_all_nodes_use_no_more_attempts_than_they_requeue(cluster):
     async def serve(channel):

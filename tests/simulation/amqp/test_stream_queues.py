@@ -199,6 +199,7 @@ async def test_arguments_and_policies_set_the_retention(cluster, channel):
     assert (await effective(cluster, queue="young"))["retention_ms"] == (60_000, "POLICY")
 
 
+@pytest.mark.exhaustive
 @longer
 @with_amqp(nodes=4)
 async def test_consumers_of_any_speed_pass_a_failover_without_gap_or_repeat(cluster):

@@ -35,7 +35,7 @@ async def _commit_jobs(channel, count):
     return bodies
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_fixed_delays
 async def test_a_stalled_worker_keeps_only_its_prefetch(cluster):
     jobs = Amqp(cluster, "jobs")
@@ -51,7 +51,7 @@ async def test_a_stalled_worker_keeps_only_its_prefetch(cluster):
     assert not stalled.pending()
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_fixed_delays
 async def test_the_leader_plans_no_update_for_most_commits_of_a_fast_worker(cluster):
     jobs = Amqp(cluster, "jobs")

@@ -233,7 +233,7 @@ async def test_a_fast_worker_forwards_each_job_once_and_in_order(cluster, *, pol
     assert await bodies(cluster, "a") == jobs
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_amqp(nodes=1)
 async def test_one_commit_acknowledges_more_messages_than_a_request_holds(cluster):
     channel = await with_jobs(cluster, *[b""] * 10_500)
@@ -271,6 +271,7 @@ async def forward_one(channel):
     channel.send(m.TxCommit())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("victim", "entries"), list(failover_cases()))
 def test_a_commit_is_whole_whichever_node_fails_at_whichever_step(victim, entries):
     async def scenario(cluster):

@@ -39,7 +39,7 @@ async def test_a_consumer_without_a_prefetch_count_gets_more_than_a_native_windo
     assert await (await cluster.channel()).count("q") == total
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @BOTH_KINDS
 @pytest.mark.usefixtures("small_limits")
 @with_amqp(nodes=1)
@@ -79,7 +79,7 @@ def test_a_limit_at_the_leader_is_reported_too(monkeypatch):
     with_amqp.run(scenario, nodes=1)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("small_limits")
 @with_amqp(nodes=1)
 async def test_a_consumer_may_hold_all_that_it_has_asked_for(cluster):

@@ -76,6 +76,7 @@ async def test_an_absolute_expiry_time_overrides_the_ttl_at_a_destination(cluste
     assert bodies_of(await (await session.receiver("jobs")).drain(9)) == ["future"]
 
 
+@pytest.mark.exhaustive
 @with_queue
 async def test_annotations_schedule_a_message_and_are_not_passed_on(cluster, session, _channel):
     receiver = await session.receiver("jobs", 9)

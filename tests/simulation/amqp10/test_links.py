@@ -157,7 +157,7 @@ async def test_a_name_is_stolen_and_links_are_limited(_cluster, session, _channe
     assert await second.send(to=QUEUE) == p.ACCEPTED
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_queue
 async def test_many_messages_share_their_dispositions(_cluster, session, channel):
     sender = await session.sender(QUEUE)

@@ -85,6 +85,7 @@ async def test_a_release_counts_toward_the_limit_unless_it_is_a_prefetch(cluster
     assert letter.message.annotations["x-first-death-reason"] == "delivery_limit"
 
 
+@pytest.mark.exhaustive
 @with_queue
 async def test_a_retry_loop_continues_the_count_of_a_quorum_queue(_cluster, session, channel):
     rejected = p.Rejected()

@@ -25,7 +25,7 @@ def identity(opened, **fields):
     return {"producer": {"producer_id": opened.producer_id, "epoch": opened.epoch, **fields}}
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @secured
 async def test_patterns_match_topics_prefixes_and_namespaces(s):
     topics = (TOPIC, "shop/jobs2", "shop/mail", "shopping/jobs", "jobs")

@@ -64,7 +64,7 @@ class Objects:
         return await self._store.delete(find, Deadline(HOLD_S))
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_api
 async def test_compare_and_set_loses_no_update_and_objects_survive_checkpoints(cluster):
     async def count(objects):

@@ -18,7 +18,6 @@ from tests.simulation.api.declared import Declared, declared
 from tests.simulation.api.letters import create, delete, grow, into, reject
 from tests.simulation.catalog_delays import DelayedCommand, controller_followers
 from tests.simulation.destinations.harness import with_destinations
-from tests.tiers import tiered
 
 pytestmark = pytest.mark.longer
 
@@ -39,7 +38,8 @@ async def assert_refused(deletion, delayed):
         await deletion
 
 
-@pytest.mark.parametrize("queue_type", tiered(["classic", "quorum", "stream"], quick=0, longer=1))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("queue_type", ["classic", "quorum", "stream"])
 @with_amqp
 async def test_a_confirmed_message_prevents_the_deletion_or_is_returned(cluster, *, queue_type):
     publisher = await confirming(cluster, 2)

@@ -87,7 +87,7 @@ async def test_purge_and_delete_count_ready_messages_only(cluster):
         await queue.info()
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 def test_auto_delete_waits_for_the_last_consumer_through_a_failover():
     with_api.run(auto_delete_through_a_failover)
 

@@ -22,7 +22,6 @@ from tests.simulation.api.secured import TOPIC, Secured, refused, root
 from tests.simulation.harness import ROOT_TOKEN, simulated
 from tests.simulation.mqtt.client import MqttFailure
 from tests.simulation.mqtt.harness import MqttCluster
-from tests.tiers import tiered
 
 __all__ = ["hashed_fixture"]
 
@@ -151,6 +150,7 @@ async def test_a_name_is_not_sent_while_the_catalog_may_lack_a_user(s, *, provid
     assert {one.user for one in provider.asked} == {"ada"}
 
 
+@pytest.mark.exhaustive
 @external
 async def test_a_login_takes_one_call_and_a_message_none(s, *, provider):
     client = await device(s)
@@ -167,7 +167,8 @@ async def test_a_login_takes_one_call_and_a_message_none(s, *, provider):
     assert provider.asked == []
 
 
-@pytest.mark.parametrize("failure_s", tiered([0, 5]))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("failure_s", [0, 5])
 @external
 async def test_only_new_logins_notice_that_the_provider_is_down(s, *, provider, failure_s):
     client = await device(s)
@@ -215,6 +216,7 @@ async def test_a_defect_of_a_provider_s_library_is_a_failure_without_its_text(s,
     assert warnings_of(s) == ["the provider cannot check logins: the call ended with ValueError"]
 
 
+@pytest.mark.exhaustive
 @external
 async def test_the_warning_ends_without_a_further_login(s, *, provider):
     provider.failure_s = 0
@@ -227,6 +229,7 @@ async def test_the_warning_ends_without_a_further_login(s, *, provider):
     assert warnings_of(s) == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("change", ["disabled", "left the group", "became local"])
 @external
 async def test_a_change_reaches_open_connections_in_the_stated_time(s, *, provider, change):
@@ -270,7 +273,8 @@ async def test_guesses_are_limited_and_a_repeated_one_counts_once(s, *, provider
         await who(s.api, ADA)
 
 
-@pytest.mark.parametrize("count", [500, pytest.param(10_000, marks=pytest.mark.exhaustive)])
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("count", [500, 10_000])
 @external
 async def test_devices_that_reconnect_at_once_do_not_flood_the_provider(s, *, provider, count):
     async def reconnect(name):

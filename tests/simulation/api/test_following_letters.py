@@ -31,6 +31,7 @@ async def held_messages(source, count):
     return await source.get(count)
 
 
+@pytest.mark.exhaustive
 @with_fixed_delays
 async def test_a_late_answer_costs_no_third_entry(cluster, *, monkeypatch):
     answer_late(monkeypatch, 0.0005)

@@ -101,6 +101,7 @@ async def test_letters_count_toward_no_length_limit(cluster, *, target):
     assert (await queue.info()).account.kept_dead_letters == 6
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("idle_s", [0, 900])
 @with_api(nodes=1)
 async def test_kept_letters_move_on_once_there_is_a_target(cluster, *, idle_s):
@@ -115,6 +116,7 @@ async def test_kept_letters_move_on_once_there_is_a_target(cluster, *, idle_s):
     assert state_of(queue)[1].given_up_records == 5
 
 
+@pytest.mark.exhaustive
 @with_api(nodes=1)
 async def test_a_subscription_passes_its_letters_to_a_new_dead_letter_topic(cluster):
     await create(cluster, "q")
@@ -137,6 +139,7 @@ def few_rows(monkeypatch):
     monkeypatch.setattr(kept_letters, "DETAILED_ROWS_MAX", 1)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("few_rows")
 @pytest.mark.parametrize("obstacle", ["no route", "full", "no topic"])
 @with_api(nodes=1)
@@ -175,6 +178,7 @@ async def test_letters_without_a_route_hold_up_no_kept_ones(cluster):
     assert len(await dead.values()) == 10
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("few_rows")
 @with_api(nodes=1)
 async def test_one_full_destination_of_two_neither_stops_the_queue_nor_loses_its_copies(cluster):
@@ -199,6 +203,7 @@ async def test_only_letters_with_a_target_keep_an_expiring_queue(cluster, *, tar
     assert await queue.exists() == stays
 
 
+@pytest.mark.exhaustive
 @with_api(nodes=1)
 async def test_kept_letters_hold_only_their_own_batches_until_they_are_purged(cluster):
     queue = await declared(cluster)
@@ -216,6 +221,7 @@ async def test_kept_letters_hold_only_their_own_batches_until_they_are_purged(cl
     assert state_of(queue)[0].count_records() == 0
 
 
+@pytest.mark.exhaustive
 @with_api(nodes=1)
 async def test_retention_spares_kept_letters_and_a_deletion_of_records_does_not(cluster):
     await create(cluster, "q", retention_ms=60_000)

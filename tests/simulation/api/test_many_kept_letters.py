@@ -14,7 +14,6 @@ from tests.simulation.api.kept import browsed, fail_each, reasons, redriven, sta
 from tests.simulation.api.letters import create, outcomes, restart
 from tests.simulation.harness import simulated
 from tests.simulation.policies.harness import set_policy
-from tests.tiers import tiered
 
 pytestmark = pytest.mark.longer
 
@@ -68,6 +67,7 @@ async def test_each_letter_shows_its_reason_until_it_leaves(cluster, *, placemen
     assert (await reasons(queue)).keys() == each_once(30).keys() - {"r17"}
 
 
+@pytest.mark.exhaustive
 @PLACEMENTS
 @without_tail(nodes=3)
 async def test_a_replica_that_catches_up_has_the_reasons(cluster, *, placement):
@@ -86,6 +86,7 @@ async def test_a_replica_that_catches_up_has_the_reasons(cluster, *, placement):
     assert [reasons_on(one) for one in replicas] == [list(each_once(60))] * 3
 
 
+@pytest.mark.exhaustive
 @PLACEMENTS
 @without_tail(nodes=1)
 async def test_letters_reach_a_later_target_with_their_headers_and_history(cluster, *, placement):
@@ -135,10 +136,9 @@ async def test_a_slow_summary_continues_on_further_pages(cluster, *, monkeypatch
     assert not request.page_token
 
 
+@pytest.mark.exhaustive
 @PLACEMENTS
-@pytest.mark.parametrize(
-    "retention", tiered([{"retention_consumed": True}, {"retention_ms": 20_000}])
-)
+@pytest.mark.parametrize("retention", [{"retention_consumed": True}, {"retention_ms": 20_000}])
 @pytest.mark.parametrize(
     ("limit", "batch_records"), [((holes, "HOLES_MAX"), 1), ((scattered, "KEPT_LETTERS_MIN"), 15)]
 )

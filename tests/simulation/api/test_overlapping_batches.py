@@ -107,7 +107,7 @@ async def test_a_batch_of_unknown_outcome_does_not_fail_the_one_behind_it(cluste
     assert await values(api) == [b"first", b"hurried", b"behind", b"last"]
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(1, 4))
 @with_api
 async def test_faults_lose_double_and_reorder_nothing(cluster, *, seed):

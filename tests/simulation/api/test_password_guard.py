@@ -117,6 +117,7 @@ class Clients:
         return True
 
 
+@pytest.mark.exhaustive
 @with_nodes
 async def test_an_outdated_client_is_passed_on_at_growing_intervals(cluster, *, account):
     account.password = NEW.password
@@ -129,6 +130,7 @@ async def test_an_outdated_client_is_passed_on_at_growing_intervals(cluster, *, 
     assert await who(api_of(cluster, 2), NEW) == "http:ada"
 
 
+@pytest.mark.exhaustive
 @with_nodes
 async def test_a_pause_ends_and_an_acceptance_resets_it_on_all_nodes(cluster, *, account):
     clients = Clients(cluster, NEW)
@@ -151,6 +153,7 @@ async def test_a_login_that_is_not_in_use_is_not_repeated(cluster, *, account):
     assert len(account.failed_at) == 1
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("kind", "failures"), [(PASSWORD_STAMP, 0), (ENTRY_STAMP, 1)])
 @with_nodes
 async def test_a_recheck_sends_no_password_while_the_stamp_stays(

@@ -119,7 +119,7 @@ async def test_a_duplicate_gets_the_original_offset_and_a_full_window_spoils_not
     assert await values(api) == [b"a", b"", b"b", b""]
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(1, 6))
 @with_api
 async def test_failovers_lose_double_and_reorder_nothing(cluster, *, seed):

@@ -47,7 +47,7 @@ async def test_a_seek_does_not_delete_an_auto_delete_queue(cluster):
     assert not await queue.exists()
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 def test_a_delay_queue_outlives_a_message_whose_ttl_is_shorter():
     with_api.run(delay_queues)
 
@@ -90,7 +90,7 @@ async def test_an_unused_queue_stays_until_its_dead_letters_are_stored(cluster, 
     assert await dead.values() == numbers(3)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 def test_later_dead_letters_do_not_keep_an_unused_queue():
     with_api.run(busy_unused_queue)
 

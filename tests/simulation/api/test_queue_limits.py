@@ -169,7 +169,7 @@ async def test_a_deletion_lets_the_dead_letters_leave_first(cluster):
     assert await dead.values() == numbers(3)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("overflow", [{}, REJECT])
 @with_api
 async def test_random_use_agrees_with_a_list(cluster, *, overflow):

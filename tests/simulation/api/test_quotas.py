@@ -19,7 +19,7 @@ def now():
     return asyncio.get_running_loop().time()
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @secured
 async def test_a_caller_that_obeys_retry_after_gets_its_rate(s):
     user, other = [await s.user(name, "produce shop/jobs") for name in ("user", "other")]
@@ -96,7 +96,7 @@ async def consume_events(s, who):
         await asyncio.wait([call])
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("events", [read_events, consume_events])
 @secured
 async def test_deliveries_are_paced_and_the_stream_is_never_silent(s, *, events):
@@ -162,7 +162,7 @@ async def test_concurrent_creations_cannot_exceed_the_partition_quota(s):
     await s.topic("shop/more", partitions=2)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @secured
 async def test_stored_bytes_are_limited_across_nodes_and_through_a_failover(s):
     await s.topic("other/t")

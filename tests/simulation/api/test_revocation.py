@@ -222,7 +222,7 @@ def test_a_throttled_host_cannot_test_guesses_against_a_remembered_password(monk
     secured.run(scenario)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @secured
 async def test_users_rights_and_quotas_survive_checkpoints_and_a_lost_disk(s):
     users = [await s.user(f"user{n:02}", f"produce shop/t{n}") for n in range(40)]
@@ -243,7 +243,7 @@ async def test_users_rights_and_quotas_survive_checkpoints_and_a_lost_disk(s):
         await s.api.security.who_am_i(WHO, users[1]())
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @secured
 async def test_expired_tokens_make_room_for_new_ones(s):
     await s.user("user")

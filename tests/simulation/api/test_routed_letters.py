@@ -80,7 +80,7 @@ async def test_partitions_that_are_added_between_two_attempts_get_no_repeat(clus
     assert {partition for partition, _ in records} == {0, 1, 2, 3}
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 def test_letters_in_transit_during_an_upgrade_arrive_once(monkeypatch):
     # Earlier releases published every letter.
     monkeypatch.setattr(RoutePlan, "_is_published", lambda plan, _topic: plan.uses_publisher)
@@ -151,7 +151,7 @@ async def test_a_letter_does_not_circulate_between_queues_that_share_a_topic(clu
     assert received == ["", "twin"]
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_api(nodes=1)
 async def test_letters_from_memory_wait_for_their_destination(cluster):
     dead, overflow = await declared(cluster, "dead"), "QUEUE_OVERFLOW_REJECT_PUBLISH_DLX"

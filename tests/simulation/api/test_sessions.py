@@ -130,6 +130,7 @@ async def test_a_node_with_an_old_catalog_ends_no_session(s):
     assert [await s.name_at(node_id, secret) for node_id in (1, 2, 3)] == ["new"] * 3
 
 
+@pytest.mark.exhaustive
 @browsers
 async def test_an_ended_session_says_why(s, *, monkeypatch):
     monkeypatch.setattr(logins, "LOGINS_MAX", 3)
@@ -228,6 +229,7 @@ def provider(request, monkeypatch):
     return accounts
 
 
+@pytest.mark.exhaustive
 @simulated(
     auth=AuthMode.REQUIRED,
     security={"providers": ProviderOptions(http=_SERVICE, recheck_s=RECHECK_S)},

@@ -210,7 +210,7 @@ async def test_letters_follow_the_replacement_of_an_unavailable_queue(cluster):
     assert await spare.values() == numbers(5)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_api
 async def test_letters_outlast_their_policy_their_leader_and_many_attempts(cluster):
     failed = await declared(cluster, "failed")

@@ -35,7 +35,7 @@ async def repeat(action, api):
     return outcomes
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @secured(workers=2)
 async def test_the_workers_of_a_node_share_rates_and_failed_logins(s):
     user = await s.user("user", "produce shop/jobs")

@@ -12,7 +12,6 @@ from node.v1 import backup_pb2 as pb
 from quorumq.errors import QuorumqError
 from tests.integration.backups import produce
 from tests.simulation.backup.harness import drain, is_capture, is_release, once, with_backups
-from tests.tiers import tiered
 
 JOBS = [b"job %d" % number for number in range(6)]
 
@@ -54,7 +53,7 @@ async def assert_all_jobs_are_restored(scene):
         assert set(await drain(client, "work")) == set(JOBS)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_backups
 async def test_a_retry_cycle_is_restored_and_does_not_wait_for_the_copy(scene):
     client, loop = scene.client, asyncio.get_running_loop()
@@ -80,8 +79,8 @@ async def test_a_retry_cycle_is_restored_and_does_not_wait_for_the_copy(scene):
     await assert_all_jobs_are_restored(scene)
 
 
-@pytest.mark.longer
-@pytest.mark.parametrize("step", tiered(["capture", "copy"]))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("step", ["capture", "copy"])
 @with_backups(nodes=3)
 async def test_a_retry_cycle_is_restored_although_leaders_fail_in_the_last_round(scene, *, step):
     held = asyncio.Event()
@@ -111,8 +110,8 @@ async def test_a_retry_cycle_is_restored_although_leaders_fail_in_the_last_round
     await assert_all_jobs_are_restored(scene)
 
 
-@pytest.mark.longer
-@pytest.mark.parametrize("open_max", tiered([3, cut.OPEN_CAPTURES_MAX]))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("open_max", [3, cut.OPEN_CAPTURES_MAX])
 def test_every_queue_of_a_busy_fan_out_gets_every_message(monkeypatch, open_max):
     monkeypatch.setattr(cut, "OPEN_CAPTURES_MAX", open_max)
     names = [f"q{number}" for number in range(17)]

@@ -16,7 +16,6 @@ from quorumq.v1 import schedules_pb2 as pb
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.backup.harness import drain, is_capture, is_release, once, with_backups
 from tests.simulation.schedules.harness import finished, numbers
-from tests.tiers import tiered
 
 
 @pytest.mark.longer
@@ -77,8 +76,8 @@ async def restored_parts(scene):
         return values.count(b"now"), len(waiting) + values.count(b"later")
 
 
-@pytest.mark.longer
-@pytest.mark.parametrize(("messages", "first_call"), tiered(itertools.product([1, 0], [0, 1, 2])))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("messages", "first_call"), list(itertools.product([1, 0], [0, 1, 2])))
 def test_a_transaction_is_restored_whole_whenever_it_commits(messages, first_call):
     """Commits before every third call of the backup in turn, including its last ones."""
     outcomes = set()

@@ -6,7 +6,7 @@ from tests.integration.backups import contents
 from tests.simulation.backup.harness import drain, with_backups
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 def test_a_backup_is_restored_into_clusters_with_other_numbers_of_workers():
     sent = [b"%d" % number for number in range(8)]
 

@@ -243,6 +243,7 @@ async def test_a_policy_keeps_its_rule_for_queue_types_if_a_change_would_delete(
         assert (await client.routing.get_queue("jobs")).policy_name == "jobs"
 
 
+@pytest.mark.exhaustive
 @with_amqp(nodes=1)
 async def test_a_refused_right_does_not_affect_other_users(cluster, *, capsys):
     names = "|".join(f"^q{number}$" for number in range(ACLS_PER_PRINCIPAL_MAX + 1))

@@ -61,8 +61,8 @@ def lose_rows(node, random, count, groups=(2, 4)):
     node.engine.write(batch)
 
 
-@pytest.mark.longer
-@pytest.mark.parametrize("seed", tiered(range(1, 31)))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", range(1, 31))
 @simulated
 async def test_each_group_keeps_its_best_copy_and_all_replicas_agree(cluster, *, seed):
     random = cluster.random

@@ -31,7 +31,8 @@ async def factors(client, *names):
     return [topic.config.replication_factor for topic in topics]
 
 
-@pytest.mark.parametrize("workers", [1, pytest.param(2, marks=pytest.mark.exhaustive)])
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("workers", [1, 2])
 def test_a_waiting_drain_is_reported_and_ended_by_its_advice(workers):
     async def scenario(cluster):
         async with await ClusterBackend(cluster).connect() as client:
@@ -82,6 +83,7 @@ async def test_more_topics_than_may_change_at_once(cluster, *, monkeypatch):
         await shrink(client, 3)
 
 
+@pytest.mark.exhaustive
 @simulated(nodes=4)
 async def test_a_node_that_is_down_is_named_and_not_relied_on(cluster):
     async with await ClusterBackend(cluster).connect() as client:

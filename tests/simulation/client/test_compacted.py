@@ -21,7 +21,7 @@ def rows(records) -> list:
     return [(record.offset, record.key, record.value) for record in records]
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_operator
 async def test_readers_and_consumers_get_exactly_the_remaining_records(
     client, admin, _backend, _random

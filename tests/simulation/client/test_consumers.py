@@ -73,7 +73,7 @@ async def work(client: quorumq.Client, name: str, ledger: Ledger, random: Random
             await running
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(2))
 @simulated(nodes=3, until_s=900)
 async def test_every_record_is_done_once_through_all_of_it(cluster, *, seed: int):
@@ -99,7 +99,7 @@ async def test_every_record_is_done_once_through_all_of_it(cluster, *, seed: int
         await asyncio.wait([troubling])
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_backend
 async def test_a_partition_without_a_leader_holds_up_no_settlement_of_the_others(backend):
     """Leases that end by time would be lost otherwise, though their consumer is at it."""

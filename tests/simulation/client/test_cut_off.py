@@ -62,7 +62,7 @@ async def test_who_is_served_by_a_node_without_peers_goes_on_through_another_one
         await asyncio.wait([consuming])
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @simulated(nodes=5, until_s=900)
 async def test_a_partition_without_leader_holds_up_the_others_once_at_most(cluster):
     backend = ClusterBackend(cluster)

@@ -70,7 +70,7 @@ async def grow(admin, partitions: int) -> None:
     pytest.fail(f"the topic did not grow to {partitions} partitions")
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(4))
 @with_operator
 async def test_producers_and_readers_follow_while_nodes_fail(

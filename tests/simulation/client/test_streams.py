@@ -9,11 +9,11 @@ import pytest
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.conformance.stream_readers import PARTITIONS, Reading, produce, set_up, until_seen
 from tests.simulation.harness import simulated
-from tests.tiers import tiered
+
+pytestmark = pytest.mark.exhaustive
 
 
-@pytest.mark.longer
-@pytest.mark.parametrize("seed", tiered([14, 0]))
+@pytest.mark.parametrize("seed", [14, 0])
 @simulated(nodes=3, until_s=600)
 async def test_consumers_come_and_go_while_nodes_die(cluster, *, seed: int):
     """Whoever left in order is waited for by nobody, whatever broke meanwhile."""
@@ -39,7 +39,6 @@ async def test_consumers_come_and_go_while_nodes_die(cluster, *, seed: int):
         assert sorted(seen) == [(p, at) for p in range(PARTITIONS) for at in range(300)]
 
 
-@pytest.mark.longer
 @simulated(nodes=3, until_s=600)
 async def test_who_was_silent_for_too_long_is_told_what_it_lost(cluster):
     """Others have it by then."""

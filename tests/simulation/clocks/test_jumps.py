@@ -190,7 +190,7 @@ async def test_lookups_and_retention_use_the_corrected_times_also_after_a_restar
     assert store_of(queue).machine.first_offset == 60
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @ONE_OR_THREE
 @with_clocks
 async def test_a_start_with_clocks_that_are_behind_does_not_age_the_stored_records(

@@ -36,7 +36,7 @@ def stored_bytes(log) -> int:
     return sum(entry.size for entry in map(log.entry, range(1, log.last_index + 1)) if entry)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(8))
 def test_replicas_agree_after_crashes_and_catch_ups(
     seed: int, monkeypatch: pytest.MonkeyPatch
@@ -91,7 +91,7 @@ async def work_off(topic: CompactedTopic, acked: set[int]) -> None:
             await asyncio.sleep(0.1)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(4))
 @with_compaction
 async def test_a_queue_receives_every_record_while_nodes_crash(topic: CompactedTopic, *, seed: int):

@@ -102,7 +102,7 @@ async def check_stream(topic: CompactedTopic, expected: dict[int, Record]) -> No
         assert merged(consumer.received) == expected
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_rewritten", [False, True])
 def test_every_reader_sees_exactly_the_survivors(
     is_rewritten: bool, monkeypatch: pytest.MonkeyPatch

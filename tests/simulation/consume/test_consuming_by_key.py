@@ -185,7 +185,7 @@ class _Worker:
             self.acknowledged.append(offset)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(2))
 def test_keys_stay_in_order_whatever_happens(seed: int) -> None:
     """Also when leaders crash."""

@@ -133,7 +133,7 @@ async def test_a_paused_partition_waits_and_the_others_go_on(cluster: SimCluster
         assert consumer.offsets(0) == consumer.offsets(1) == list(range(6))
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(3))
 @with_topic(partitions=5)
 async def test_a_planned_hand_over_repeats_nothing(cluster: SimCluster, *, seed: int) -> None:
@@ -197,7 +197,7 @@ async def test_who_does_not_finish_in_time_loses_the_partition_and_its_late_comm
             assert (await other.commit(partition, 2)).position == 2
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_topic(partitions=4)
 async def test_a_dead_consumers_partitions_move_when_its_session_timeout_is_over(cluster):
     loop = asyncio.get_running_loop()
@@ -220,7 +220,7 @@ async def test_a_dead_consumers_partitions_move_when_its_session_timeout_is_over
         assert dying.error.reason == "SESSION_EXPIRED"
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(4))
 @with_topic(partitions=3)
 async def test_a_killed_leader_moves_no_partition_and_repeats_nothing(cluster, *, seed):

@@ -41,7 +41,7 @@ async def test_a_partition_that_stores_no_commits_leaves_room_for_the_others(clu
         assert consumer.offsets(1) == list(range(position + 9))
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_topic(partitions=2, copies=2)
 async def test_commits_to_a_partition_without_a_leader_hold_up_no_others(cluster: SimCluster):
     """More than may be unanswered: all of them are refused when one is."""
@@ -111,7 +111,7 @@ async def test_a_hand_over_without_grace_waits_quietly_for_a_leader(cluster: Sim
             await other.until(6, partition=1)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_topic(partitions=4, copies=2)
 async def test_who_closes_gives_the_other_partitions_back_at_once(cluster: SimCluster) -> None:
     """Though the position in one can not be committed."""
@@ -139,7 +139,7 @@ async def test_who_closes_gives_the_other_partitions_back_at_once(cluster: SimCl
         await closing
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("outage_s", "position"), [(14.0, 6), (50.0, 0)])
 @with_topic(partitions=2, copies=2)
 async def test_the_last_commit_of_who_closes_waits_for_a_leader_as_long_as_the_session_lasts(
@@ -194,7 +194,7 @@ async def test_who_comes_back_takes_what_is_free_though_a_partition_has_no_leade
         await cluster.until(lambda: sorted(again.has) == [0, 3], "its share", within_s=4.0)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_topic(partitions=4, copies=2)
 async def test_who_gets_a_partition_back_late_finishes_what_had_arrived_of_it(cluster: SimCluster):
     await create_stream(cluster)
@@ -213,7 +213,7 @@ async def test_who_gets_a_partition_back_late_finishes_what_had_arrived_of_it(cl
             assert picky.assigned[2].position == 6
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_topic(partitions=2, copies=2)
 async def test_who_changed_its_node_in_an_outage_closes_without_a_repeat(cluster: SimCluster):
     """That node could not learn yet that the partition is the consumer's."""

@@ -96,7 +96,7 @@ async def test_each_arrives_once_though_leaders_are_killed(cluster: SimCluster, 
         assert letter.value == b"0.%d" % offset
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_topic
 async def test_a_missing_or_full_topic_keeps_them_and_holds_up_nothing_else(cluster: SimCluster):
     await create_queue(cluster, failed_attempts_max=1, dead_letter_topic="dead")
@@ -280,7 +280,7 @@ async def test_records_of_several_batches_that_expire_together_become_dead_lette
     assert [letter.value for letter in letters] == [b"%d" % number for number in range(20)]
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(3))
 @with_topic
 async def test_each_expired_record_arrives_once_though_leaders_are_killed(cluster, *, seed):

@@ -19,7 +19,7 @@ async def progress(work: Work) -> admin_pb2.SubscriptionPartition:
     return (await work.client.admin.describe_subscription(TOPIC, QUEUE)).partitions[0]
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("ordered_by_key", [False, True])
 def test_a_delayed_record_outlives_retention_and_restarts(ordered_by_key: bool) -> None:
     async def scenario(work: Work) -> None:
@@ -57,7 +57,7 @@ def test_deleting_records_is_not_counted_as_retention() -> None:
     run(scenario)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 def test_delivery_pauses_until_dead_letters_can_be_stored(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queue, "LETTER_ROWS_MAX", 4)
 

@@ -22,7 +22,6 @@ from tests.simulation.consume.floods import (
 from tests.simulation.harness import simulated
 from tests.simulation.message_cost import clients
 from tests.simulation.network import NetworkFaults
-from tests.tiers import tiered
 
 pytestmark = pytest.mark.longer
 
@@ -58,7 +57,8 @@ async def rates(flood, seconds):
     return (flood.published - published) / seconds, (flood.consumed - consumed) / seconds
 
 
-@pytest.mark.parametrize("kind", tiered(FLOODS, quick=3))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("kind", FLOODS)
 @with_slow_rounds
 async def test_a_flood_yields_to_deliveries_only_on_busy_nodes(cluster, *, kind):
     flood = kind(cluster)
@@ -120,6 +120,7 @@ async def assert_limit_ends(cluster):
     assert delayed(cluster) == before
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("ending", ["load", "consumer"])
 @with_slow_rounds
 async def test_the_limit_ends_with_its_cause(cluster, *, ending):
@@ -135,6 +136,7 @@ async def test_the_limit_ends_with_its_cause(cluster, *, ending):
             await assert_limit_ends(cluster)
 
 
+@pytest.mark.exhaustive
 @with_slow_rounds
 async def test_a_single_message_does_not_wait_for_the_flood_beside_it(cluster):
     flood = await open_flood(cluster)
@@ -165,6 +167,7 @@ async def with_backlog(cluster):
     return flood
 
 
+@pytest.mark.exhaustive
 @with_slow_rounds
 async def test_a_publisher_within_its_share_continues_while_a_backlog_drains(cluster):
     flood = await with_backlog(cluster)
@@ -176,6 +179,7 @@ async def test_a_publisher_within_its_share_continues_while_a_backlog_drains(clu
     assert not delayed(cluster)
 
 
+@pytest.mark.exhaustive
 @with_slow_rounds
 async def test_a_client_that_publishes_what_it_consumes_is_not_slowed(cluster):
     flood = await with_backlog(cluster)
@@ -196,6 +200,7 @@ async def keep_busy():
         await asyncio.sleep(0)
 
 
+@pytest.mark.exhaustive
 @simulated(kind=FloodedCluster, faults=NetworkFaults.fixed_delay(1))
 async def test_a_node_that_delivers_slowly_loses_no_messages_of_qos_0(cluster, *, monkeypatch):
     work_clock.make_costly(monkeypatch, SpaceSubscribers, "_deliver", 1_000_000)

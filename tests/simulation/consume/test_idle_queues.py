@@ -108,7 +108,7 @@ def test_the_controller_checks_its_reach_only_while_it_misses_a_member(monkeypat
     with_api.run(scenario)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_redis(nodes=1)
 async def test_abandoned_redis_groups_add_no_work_to_each_xadd(cluster):
     client = cluster.connect()

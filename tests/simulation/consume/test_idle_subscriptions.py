@@ -44,7 +44,7 @@ async def test_a_subscription_goes_when_its_last_consumer_is_gone_for_long(clust
     )
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_topic(partitions=2)
 async def test_who_pulls_in_vain_or_commits_uses_it(cluster: SimCluster) -> None:
     await create_queue(cluster, idle_expiry_ms=EXPIRY_MS)
@@ -71,7 +71,7 @@ async def test_a_new_leader_continues_the_idle_time_and_lets_consumers_return(cl
     assert 10.0 <= await gone_after_s(cluster, "q") <= 15.0
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_topic(partitions=2)
 async def test_it_stays_while_a_partition_can_not_say_who_uses_it(cluster: SimCluster) -> None:
     await create_queue(cluster, idle_expiry_ms=EXPIRY_MS)

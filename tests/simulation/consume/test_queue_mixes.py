@@ -16,34 +16,32 @@ from node.delivery.queue.session.window import CreditWindow
 from tests.simulation.queue_mix.liveness import Stalled
 from tests.simulation.queue_mix.mix import Mix, draw_mix
 from tests.simulation.queue_mix.run import run_mix
-from tests.tiers import tiered
+
+pytestmark = pytest.mark.exhaustive
 
 _SEEDS = range(int(os.environ.get("QUEUE_MIXES", "36")))
 
 
-@pytest.mark.parametrize("number", tiered(_SEEDS, quick=0, longer=1))
+@pytest.mark.parametrize("number", _SEEDS)
 def test_a_random_mix_is_safe_and_live(number: int) -> None:
     run_mix(draw_mix(number), number)
 
 
-@pytest.mark.parametrize("number", tiered(_SEEDS, quick=0, longer=1))
+@pytest.mark.parametrize("number", _SEEDS)
 def test_a_random_mix_follows_changing_policies(number: int) -> None:
     mix = draw_mix(number)
     limits = mix.limits if number % 5 < 2 else ()
     run_mix(replace(mix, features=(*mix.features, "policies"), limits=limits), number)
 
 
-@pytest.mark.longer
 @pytest.mark.parametrize(
     ("owner", "name", "defect", "mix"),
-    tiered(
-        [
-            (CreditWindow, "recall", lambda *_: 0, Mix((), partitions=5, windows=(1,))),
-            (DelayPolicy, "next_at_ms", None, Mix(("delay",))),
-            (KeyOrderPolicy, "_release", lambda *_: None, Mix(("key_order",))),
-            (DemandPool, "add", lambda *_: None, Mix(("pulls", "delay"), windows=(50,))),
-        ]
-    ),
+    [
+        (CreditWindow, "recall", lambda *_: 0, Mix((), partitions=5, windows=(1,))),
+        (DelayPolicy, "next_at_ms", None, Mix(("delay",))),
+        (KeyOrderPolicy, "_release", lambda *_: None, Mix(("key_order",))),
+        (DemandPool, "add", lambda *_: None, Mix(("pulls", "delay"), windows=(50,))),
+    ],
     ids=["credit stays put", "no timer for delays", "keys stay blocked", "polls are not woken"],
 )
 def test_the_liveness_check_detects_a_defect(
@@ -54,7 +52,6 @@ def test_the_liveness_check_detects_a_defect(
         run_mix(mix, seed=1)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("owner", "name", "excess"),
     [(TtlReview, "_move_whole", "outlived the TTL"), (LengthLimit, "evict", "its length")],

@@ -33,7 +33,6 @@ from tests.simulation.reading_harness import (
     transfer_leadership,
     with_topic,
 )
-from tests.tiers import tiered
 
 
 def plain(count: int, **fields: object) -> list[records_pb2.Record]:
@@ -143,7 +142,7 @@ async def test_a_purge_may_keep_sessions_and_counts_are_current(cluster: SimClus
         assert (consumer.offsets(), consumer.error) == ([1, 2, 6, 7], None)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_topic
 async def test_retention_and_the_dedup_window_go_by_time_alone(cluster: SimCluster) -> None:
     window = {"dedup_window_ms": 30_000, "dedup_window_count": 2, "dedup_overflow": 2}
@@ -202,7 +201,7 @@ async def test_a_run_includes_the_newest_records_while_other_keys_are_busy(clust
     assert offsets(await queue.receive(key_runs=True)) == [1, 2, 3, 4]
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(4))
 @with_topic
 async def test_runs_keep_key_order_whatever_workers_and_leaders_do(cluster, *, seed):
@@ -249,8 +248,8 @@ async def test_pulls_serve_a_small_tenant_behind_a_large_backlog(cluster: SimClu
     assert {0, 1_000, 1_500, 1_501, 1_502} <= set(received)
 
 
-@pytest.mark.longer
-@pytest.mark.parametrize("partitions", tiered([2, 1]))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("partitions", [2, 1])
 def test_a_cancelled_pull_swallows_no_record(partitions: int) -> None:
     """The call is cancelled at each stage from the append to the answer, through each node."""
 
@@ -298,7 +297,7 @@ async def test_concurrent_pulls_and_acks_share_log_entries(cluster: SimCluster) 
     assert machine.applied_index - before <= 12
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_topic
 async def test_idle_long_polls_leave_the_leader_alone_but_miss_nothing(cluster: SimCluster) -> None:
     queue, received = await ReceiptQueue(cluster).create(), list[int]()

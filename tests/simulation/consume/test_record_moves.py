@@ -185,6 +185,7 @@ async def test_a_redrive_corrects_one_dead_letter(cluster, client, *, target):
     assert await backlog(client, "orders", "mail") == sent
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_ordered", [False, True])
 @with_client(nodes=3)
 async def test_a_busy_consumer_gets_only_what_stays(cluster, client, *, is_ordered, monkeypatch):

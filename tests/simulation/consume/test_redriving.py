@@ -135,7 +135,7 @@ async def test_a_stream_that_has_read_all_others_has_nothing_old_left(cluster: S
     assert (seen.ack_floor, seen.backlog_records, seen.oldest_unsettled_ms) == (3, 0, 0)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 def test_each_goes_once_though_leaders_are_killed_at_every_step() -> None:
     steps: list[Callable[[PartitionMachine, PartitionMachine, int], bool]] = [
         lambda dead, source, done: dead.redrives.departing is not None,

@@ -126,7 +126,7 @@ async def test_a_program_that_awaits_each_result_is_rarely_delayed(cluster: SimC
     assert 1 <= sum(wait > 0.015 for wait in waits) <= 3
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(1, 13))
 def test_fast_workers_do_each_job_once_while_connections_and_nodes_fail(seed: int) -> None:
     partitions, jobs = 1 + seed % 2, 600

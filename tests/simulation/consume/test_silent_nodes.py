@@ -49,8 +49,8 @@ async def test_a_consumer_leaves_a_lost_node_before_it_loses_anything(
         assert not await consumer.getmany(timeout_ms=time_ms + 5_000), "they came again"
 
 
-@pytest.mark.longer
-@pytest.mark.parametrize("kind", tiered(["queue", "stream"]))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("kind", ["queue", "stream"])
 @with_topic(partitions=12)
 async def test_in_an_outage_nodes_are_left_seldom_and_after_it_at_once_again(cluster, *, kind):
     async with holding(cluster, kind, session_timeout_ms=5_000) as consumer:

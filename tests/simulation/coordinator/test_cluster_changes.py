@@ -98,7 +98,7 @@ def voters(cluster):
     return {len(catalog.group(one).observed.voters) for one in internal_topic(cluster).group_ids}
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_api(nodes=1)
 async def test_coordinators_gain_replicas_with_the_cluster_and_leave_a_drained_node(cluster):
     client = Client(cluster)

@@ -26,7 +26,7 @@ async def fill(root, queue, count=3):
         await root.client.routing.publish("", b"job", routing_key=queue)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @as_root
 async def test_an_export_recreates_what_a_file_has_defined(root):
     created = await root.apply(SHOP)
@@ -219,7 +219,7 @@ async def test_a_file_of_rabbitmq_changes_the_arguments_of_a_queue_of_the_other_
         assert "a different type" in trial.problems[0]
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @as_root
 async def test_what_clients_of_all_protocols_have_made(root):
     world = World(root.cluster)

@@ -31,7 +31,6 @@ from tests.simulation.whole.environment import WholeCluster, repeatable_process
 from tests.simulation.whole.ledger import WholeLedger
 from tests.simulation.whole.operations.site import Site, check_logins
 from tests.simulation.whole.world import World
-from tests.tiers import tiered
 
 _STEPS = 40
 _GROUP = "app"  # Kafka consumers and native subscriptions share this name.
@@ -146,7 +145,8 @@ def differences_of(seed):
         return run_simulation(main, seed, until_s=3_000)
 
 
-@pytest.mark.parametrize("seed", tiered([4, 22, 30, *range(31, 70)], quick=1, longer=2))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", [4, 22, 30, *range(31, 70)])
 def test_an_export_gives_an_empty_cluster_the_same_catalog(seed):
     differences = differences_of(seed)
     assert not differences, "\n".join(differences)

@@ -177,6 +177,7 @@ EDITS = (
 )
 
 
+@pytest.mark.exhaustive
 @as_root
 async def test_an_edit_changes_only_its_own_settings_in_every_kind_of_definition(root):
     async with new_volume(root) as volume:

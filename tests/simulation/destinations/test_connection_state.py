@@ -182,7 +182,7 @@ async def test_closing_returns_what_a_transaction_has_acknowledged(cluster):
     assert await (await cluster.jms().subscribe("q")).bodies(2) == ["1", "2"]
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_destinations
 async def test_a_temporary_queue_is_browsed_in_memory_and_on_disk(cluster):
     jms, name = cluster.jms(), "temp-queue://ID:a:1"

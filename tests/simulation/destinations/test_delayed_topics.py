@@ -207,7 +207,7 @@ async def test_a_single_topic_is_restored_with_its_waiting_messages(cluster):
     assert await (await jms.subscribe("topic://>")).bodies(1) == ["later"]
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(1, 7))
 @with_destinations(nodes=3)
 async def test_each_message_arrives_once_although_nodes_crash_and_partitions_are_added(

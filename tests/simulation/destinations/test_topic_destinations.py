@@ -81,7 +81,7 @@ async def until_trimmed(cluster, name):
     await cluster.until(is_trimmed, "the trim", within_s=300)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("destination", ["topic://a.t", "topic://a.*"])
 @pytest.mark.parametrize("replication_factor", [1, 3])
 @with_destinations(nodes=3)

@@ -147,7 +147,7 @@ async def test_a_commit_that_comes_after_the_timer_has_given_up_fails(cluster):
     await assert_delivered(cluster, [])
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_destinations
 async def test_the_outcome_is_remembered_while_a_schedule_is_pending(cluster):
     def has_session():

@@ -14,7 +14,6 @@ from tests.simulation.compaction.harness import with_compaction
 from tests.simulation.entries.harness import Caller, assert_rising, group_of, leading
 from tests.simulation.harness import simulated
 from tests.simulation.old_state import upgrade
-from tests.tiers import tiered
 
 
 async def contents(redis, key="s"):
@@ -22,8 +21,8 @@ async def contents(redis, key="s"):
     return await redis(f"XRANGE {key} - +"), info
 
 
-@pytest.mark.longer
-@pytest.mark.parametrize("seed", tiered([1, 2, 3]))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", [1, 2, 3])
 @simulated(checkpoint_entries_max=10)
 async def test_failovers_lose_and_repeat_nothing(cluster, *, seed):
     random = cluster.random

@@ -98,7 +98,7 @@ async def test_an_unfinished_scan_neither_miscounts_nor_trims_too_much(scene, *,
     assert await length(redis, "s") == 4
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("placement", ["shared", "dedicated"])
 @with_backups(nodes=3, machine_version={3: features.COUNTED_ENTRIES - 1})
 async def test_trims_change_only_when_all_nodes_are_upgraded(scene, *, placement):

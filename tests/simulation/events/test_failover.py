@@ -30,6 +30,7 @@ async def test_an_answered_deletion_survives_its_node_and_a_restart_of_all(clust
         assert await history(api_of(cluster, node_id)) == [("DeleteQueue", 2)]
 
 
+@pytest.mark.exhaustive
 @with_api
 async def test_a_purge_without_a_controller_is_recorded_once_later(cluster):
     request = pb.DeclareQueueRequest(name="q", replication_factor=1, shared=False)

@@ -55,7 +55,7 @@ def voters(cluster):
     return len(cluster.brokers()[0].catalog.group(shard_of(cluster)).observed.voters)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_api
 async def test_nodes_with_a_kafka_port_coordinate_for_a_leader_without_one(cluster):
     member = await entered(cluster)

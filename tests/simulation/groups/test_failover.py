@@ -23,7 +23,7 @@ async def replaced(cluster, old):
     await cluster.until(lambda: coordinator_of(cluster) not in (0, old), "a new coordinator")
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_api
 async def test_a_failover_keeps_members_generation_and_offsets(cluster):
     await filled_topic(cluster)
@@ -115,7 +115,7 @@ async def test_commits_work_after_the_epoch_went_back(cluster):
     assert await member.committed() == {(TOPIC, 0): 2}
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(3))
 @with_api
 async def test_no_acknowledged_commit_is_lost_under_crashes_and_partitions(cluster, *, seed):

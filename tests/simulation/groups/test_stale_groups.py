@@ -15,7 +15,6 @@ from quorumq.v1 import admin_pb2 as admin
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.groups.harness import TOPIC, SimulatedMember, coordinator_of, filled_topic
-from tests.tiers import tiered
 
 EXPIRY_S = 60
 
@@ -66,8 +65,8 @@ async def calls_during(seconds):
     return calls
 
 
-@pytest.mark.longer
-@pytest.mark.parametrize("count", [100, pytest.param(10_000, marks=pytest.mark.exhaustive)])
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("count", [100, 10_000])
 def test_idle_groups_cause_no_work_and_keep_nobody_out(monkeypatch, count):
     monkeypatch.setattr(apply, "SUBSCRIPTIONS_PER_TOPIC_MAX", 10)
     monkeypatch.setattr(coordinator, "EMPTY_GROUP_MS", 1_000)
@@ -93,8 +92,8 @@ def test_idle_groups_cause_no_work_and_keep_nobody_out(monkeypatch, count):
     with_api.run(scenario, nodes=1)
 
 
-@pytest.mark.longer
-@pytest.mark.parametrize("nodes", tiered([3, 1]))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("nodes", [3, 1])
 @with_api
 async def test_offsets_and_groups_expire_across_restarts(cluster, *, short_expiry, nodes):
     await filled_topic(cluster, records=1)
@@ -115,7 +114,7 @@ async def test_offsets_and_groups_expire_across_restarts(cluster, *, short_expir
     assert catalog.subscription_count == 0
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_api(nodes=1, until_s=900)
 async def test_only_the_default_expiry_waits_until_the_records_are_gone(cluster, *, short_expiry):
     await filled_topic(cluster)

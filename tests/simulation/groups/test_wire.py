@@ -73,7 +73,7 @@ async def delete_offsets(client, *names):
     return response.error_code or [one.partitions[0].error_code for one in response.topics]
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_kafka
 async def test_a_member_lives_through_every_version(cluster):
     client = cluster.connect(node_id := await coordinator_for(cluster, "g"))

@@ -26,7 +26,7 @@ from tests.simulation.growth.harness import (
 from tests.tiers import tiered
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("kind", "config"), [("STREAM", {}), ("QUEUE", {"ordered_by_key": True})], ids=str
 )

@@ -17,6 +17,8 @@ from tests.simulation.growth.harness import (
 )
 from tests.simulation.loop import run_simulation
 
+pytestmark = pytest.mark.exhaustive
+
 ROUNDS = 25
 
 
@@ -88,12 +90,10 @@ def run_with_faults(seed):
     run_simulation(main, seed=seed, until_s=600)
 
 
-@pytest.mark.longer
 def test_each_key_keeps_its_order():
     run_with_faults(1)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", [2, 3, 11])
 def test_each_key_keeps_its_order_with_other_faults(seed):
     run_with_faults(seed)

@@ -42,7 +42,7 @@ async def test_a_node_chooses_the_partition_by_the_group(cluster, *, has_ids):
     assert sorted(placed) == sorted(2 * list(partitions_of_groups(cluster).items()))
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_api(machine_version={3: features.GROUPED_LETTERS - 1})
 async def test_a_routed_dead_letter_goes_by_its_group_once_all_nodes_agree(cluster):
     async def route_letters():

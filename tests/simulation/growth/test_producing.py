@@ -109,7 +109,7 @@ async def test_a_pipelined_stream_without_partitions_keeps_the_order_of_keys(clu
     assert cluster.nodes[2].services.inflight_bytes == 0
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_api
 async def test_the_publisher_keeps_the_order_of_keys_through_any_node(cluster):
     await create(cluster)

@@ -218,7 +218,7 @@ async def test_bad_input_closes_its_connection_after_the_earlier_responses(clust
     assert counted.errors == {"INVALID_REQUEST": len(BAD_INPUT) - 1, "CONNECTION_CLOSED": 1}
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_kafka(nodes=1)
 async def test_every_version_of_every_api_parses_and_no_prefix_of_it_does(cluster):
     def filled(kind, version):

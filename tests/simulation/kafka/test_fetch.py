@@ -21,7 +21,7 @@ from tests.simulation.kafka.records import (
 )
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_kafka
 async def test_every_node_serves_and_wakes_a_waiting_fetch(cluster):
     writer = cluster.connect()

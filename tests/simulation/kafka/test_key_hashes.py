@@ -129,6 +129,7 @@ async def test_an_empty_topic_of_kafka_gets_the_default_hash(cluster):
     assert await publish_as_http(cluster, KEYS) == [crc32(key) % 3 for key in KEYS]
 
 
+@pytest.mark.exhaustive
 @with_kafka(nodes=1)
 async def test_keys_that_a_native_program_has_placed_change_nothing(cluster):
     async with await ClusterBackend(cluster).connect() as client:

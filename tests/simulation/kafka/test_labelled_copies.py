@@ -44,6 +44,7 @@ async def test_only_the_copies_that_have_started_are_named(cluster, *, count):
     await site.close()
 
 
+@pytest.mark.exhaustive
 @with_kafka
 async def test_a_copy_is_no_broker_until_it_has_stored_its_listeners(cluster, *, monkeypatch):
     monkeypatch.setattr(endpoints, "_update_command", lambda *_: None)

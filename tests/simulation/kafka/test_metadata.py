@@ -105,7 +105,7 @@ def test_topics_are_created_if_both_sides_allow_it():
     assert with_kafka.run(scenario, nodes=1, settings={"kafka_auto_create_topics": False}) == [0]
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_kafka
 async def test_a_moving_replica_is_listed_as_a_reassignment(cluster):
     client = cluster.connect()

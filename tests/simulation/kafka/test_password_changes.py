@@ -87,7 +87,7 @@ async def test_former_verifiers_are_bounded_and_revive_no_login(cluster, setup):
     assert users["ada"].known_verifiers == ()
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_kafka_logins
 async def test_twenty_clients_whose_password_is_not_recognized_leave_turns(cluster, setup):
     async def retry():

@@ -82,7 +82,7 @@ async def test_partitions_with_two_requested_replicas_survive_a_failure(cluster)
         assert await produce(client, batch_of(b"a"), topic=topic, partition=partition) == 0
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_kafka
 async def test_replicas_move_with_their_records(cluster):
     client = cluster.connect()

@@ -82,7 +82,7 @@ async def test_a_consumer_returns_to_the_leader_until_its_follower_has_recovered
     assert await zoned(at_follower, near, 1) == (-1, {1: b"b"})
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_kafka(nodes=4, has_zones=True)
 async def test_a_consumer_leaves_a_follower_that_it_cannot_use(cluster):
     await cluster.connect().create_topic(TOPIC)

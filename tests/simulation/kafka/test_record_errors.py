@@ -70,7 +70,7 @@ async def test_each_invalid_record_is_named_with_its_fault(cluster):
     assert len(first.record_errors) + len(second.record_errors) == RECORD_ERRORS_MAX
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_kafka
 async def test_a_compressed_record_may_expand_to_the_largest_batch(cluster):
     await cluster.connect().create_topic(TOPIC, 1)

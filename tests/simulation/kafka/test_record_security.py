@@ -86,7 +86,7 @@ async def test_quotas_slow_both_directions_without_errors(setup, user):
     assert 3.9 < loop.time() - began < 6
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_kafka_users
 async def test_each_batch_is_charged_once_even_if_it_is_refused(setup, user):
     client, loop = await user("alice", "produce"), asyncio.get_running_loop()

@@ -170,7 +170,7 @@ async def test_an_abandoned_group_keeps_its_queue_and_goes_with_its_topic(cluste
     assert code(await group.described()) == "GROUP_ID_NOT_FOUND"
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_shares(nodes=3)
 async def test_a_partition_without_a_leader_delays_no_member_and_gets_its_queue_later(cluster):
     await cluster.connect().create_topic(TOPIC, 3, replication_factor=1)
@@ -188,7 +188,7 @@ async def test_a_partition_without_a_leader_delays_no_member_and_gets_its_queue_
     assert await group.offsets() == [(0, 1)] * 3
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_shares(nodes=3)
 async def test_members_keep_their_partitions_when_any_node_fails(cluster):
     async def assignments():

@@ -233,7 +233,7 @@ async def test_a_waiting_fetch_costs_nothing_and_is_served_at_once(scene):
     assert sum(map(len, await asyncio.gather(*waits))) == 3
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_scene
 async def test_members_share_log_entries(scene):
     await scene.filled(*[10] * 160)

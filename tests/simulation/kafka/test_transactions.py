@@ -244,7 +244,7 @@ def test_tools_find_and_abort_a_whole_transaction():
     with_two_partitions.run(scenario)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @both_protocols
 @with_two_partitions(nodes=3)
 async def test_a_transaction_survives_the_failure_of_each_role(cluster, _client, *, is_old):

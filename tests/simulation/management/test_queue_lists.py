@@ -83,6 +83,7 @@ async def test_a_list_has_the_counts_that_each_queue_reports(cluster, *, is_shar
         assert figures(found[queue.name]) == figures(await queue.info()), queue.name
 
 
+@pytest.mark.exhaustive
 @with_api
 async def test_a_list_neither_loads_idle_queues_nor_keeps_them_loaded(cluster):
     for name, config in {"a": {}, "b": {"message_ttl_ms": 900_000}, "c": {"stream": True}}.items():

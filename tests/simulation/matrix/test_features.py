@@ -125,7 +125,7 @@ async def test_a_new_redis_group_gets_its_own_copy_of_every_message(clients, *, 
     assert (await call("XPENDING", queue.topic, "audit"))[0] == 0
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @each_creator(creators.declared)
 @with_every_client
 async def test_a_message_group_is_never_split_between_consumers(clients, *, create):

@@ -116,6 +116,7 @@ async def until_stored(cluster, name, count):
     await cluster.until(lambda: all(map(has_count, cluster.brokers())), name, within_s=90)
 
 
+@pytest.mark.exhaustive
 @with_small_disks
 async def test_queues(cluster, *, nodes):
     kinds = "consume", "reject", "purge", "delete"

@@ -10,7 +10,7 @@ from tests.simulation.amqp.harness import with_amqp
 from tests.simulation.amqp.publishers import bodies as bodies_in
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_amqp(nodes=1)
 async def test_slow_arrivals_share_rows_and_become_dead_letters_in_order(cluster):
     channel = await cluster.channel()
@@ -53,7 +53,7 @@ async def test_native_producers_wait_at_the_memory_limit(cluster, client):
     assert services.unadmitted_bytes == 0
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("queues", [1, 30])
 @with_amqp
 async def test_publishers_on_other_nodes_wait_for_a_leader_at_its_limit(cluster, *, queues):

@@ -107,12 +107,12 @@ async def lengths(site):
     return {name: (await site.client.routing.get_queue(name)).ready_messages for name in names}
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("layout", "is_deleted"),
     [
         ({"placement": "shared"}, False),
-        pytest.param({"placement": "shared"}, True, marks=pytest.mark.exhaustive),
+        ({"placement": "shared"}, True),
         ({}, False),
         ({"partitions": 2}, False),
     ],
@@ -243,7 +243,7 @@ async def test_records_that_age_after_the_question_stop_no_failover(source, stan
     await standby.until(lambda one: one.state == pb.MIRROR_STATE_PROMOTED)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_backlog
 async def test_a_drain_ends_only_with_the_loss_that_was_shown(source, site):
     mirrors = site.client.mirrors

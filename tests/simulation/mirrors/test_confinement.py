@@ -249,7 +249,7 @@ async def test_rights_and_quotas_apply_only_to_copies_which_keep_them_when_set_a
         await west.client.admin.create_topic("more")
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @two_sites(nodes=1)
 async def test_deleting_a_mirror_removes_exactly_what_it_has_brought(east, west):
     for site, name in (east, "theirs"), (west, "ours"):

@@ -34,7 +34,7 @@ def set_aside(site):
     return sorted(name for name in names if name.startswith("set-aside/"))
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @PLACEMENTS
 @two_sites(nodes=1)
 async def test_records_that_a_forced_promotion_left_behind_are_reported_and_kept(
@@ -124,8 +124,8 @@ async def define(site, name):
     await client.routing.publish(name, name.encode())
 
 
-@pytest.mark.longer
-@pytest.mark.parametrize("force", [False, pytest.param(True, marks=pytest.mark.exhaustive)])
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("force", [False, True])
 @two_sites(nodes=1)
 async def test_definitions_follow_a_failover_a_failback_and_a_second_failover(east, west, *, force):
     for name in "kept", "gone":

@@ -47,6 +47,7 @@ async def relabelled(source, standby):
     return reached
 
 
+@pytest.mark.exhaustive
 @two_sites(nodes=(1, 3))
 async def test_a_mirror_is_paused_until_it_is_resumed_under_the_new_label(source, standby):
     reached = await relabelled(source, standby)

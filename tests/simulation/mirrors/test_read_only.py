@@ -157,7 +157,7 @@ async def check_views(site, clients, queue):
     assert trace.subscriptions[0].deliveries[0].state == admin.TRACE_STATE_WAITING
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @SIZES
 @with_clients
 async def test_writers_and_consumers_are_refused_and_continue_after_the_promotion(
@@ -186,8 +186,8 @@ async def test_writers_and_consumers_are_refused_and_continue_after_the_promotio
             assert await receiving.drain() == [one.__name__ for one in senders.SENDERS]
 
 
-@pytest.mark.longer
-@pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.exhaustive)])
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("nodes", [1, 3])
 @with_clients
 async def test_attached_consumers_are_ended_and_lose_nothing_if_the_drain_is_cancelled(
     source, standby, old, _new, *, nodes
@@ -288,7 +288,7 @@ async def test_kafka_groups_and_producers_continue(source, standby, old, new, *,
     assert b"".join(value for _, _, value in await standby.read("orders")) == b"abcde"
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_clients
 async def test_receipts_durable_subscribers_and_delays_survive_the_change_of_address(
     source, standby, old, new
@@ -348,7 +348,7 @@ async def test_redis_groups_can_be_inspected_and_keys_expire_only_after_the_prom
     await standby.cluster.until(lambda: not standby.catalog.topic_by_name("default/s"), "expiry")
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @PLACEMENTS
 @two_sites(nodes=1)
 async def test_idle_subscriptions_and_retention_wait_for_the_promotion(
@@ -370,7 +370,7 @@ async def test_idle_subscriptions_and_retention_wait_for_the_promotion(
     assert await standby.read("t") == []
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @PLACEMENTS
 @two_sites(nodes=1)
 async def test_no_duty_tries_to_write_to_a_read_only_topic(
@@ -406,7 +406,7 @@ async def test_no_duty_tries_to_write_to_a_read_only_topic(
     assert await standby.drain("grown") == [b"x"]
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @two_sites(nodes=1)
 async def test_a_parked_topic_is_maintained_again_after_a_cancelled_drain(source, standby):
     await source.client.admin.create_topic("t", placement="shared")

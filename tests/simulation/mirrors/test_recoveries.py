@@ -13,7 +13,7 @@ from tests.simulation.mirrors.test_failback import by_subject, obstacles, replac
 from tests.simulation.redis.harness import RedisCluster
 from tests.simulation.shared.harness import salvage
 
-pytestmark = pytest.mark.longer
+pytestmark = pytest.mark.exhaustive
 
 
 async def lose_majority(site, meanwhile):
@@ -90,7 +90,6 @@ async def test_a_recovery_at_the_source_stops_the_mirror_until_its_copies_are_re
     assert await standby.drain("jobs") == values([0, 1, *range(10, 20)])
 
 
-@pytest.mark.exhaustive
 @two_sites(nodes=(3, 1))
 async def test_a_former_source_that_was_recovered_keeps_the_offsets_that_it_may_have_reused(
     east, west
@@ -111,7 +110,6 @@ async def test_a_former_source_that_was_recovered_keeps_the_offsets_that_it_may_
     assert await east.drain(*set_aside(east)) == values(range(10, 12))
 
 
-@pytest.mark.exhaustive
 @two_sites(nodes=(3, 1))
 async def test_a_replaced_shared_group_of_the_source_is_followed_after_a_replacement(
     source, standby
@@ -133,7 +131,6 @@ async def test_a_replaced_shared_group_of_the_source_is_followed_after_a_replace
         assert await standby.read(name) == [(0, 0, b"5")]
 
 
-@pytest.mark.exhaustive
 @two_sites(nodes=1)
 async def test_another_cluster_at_the_address_of_the_source_is_copied_only_after_a_replacement(
     source, standby
@@ -163,7 +160,6 @@ async def test_another_cluster_at_the_address_of_the_source_is_copied_only_after
 
 
 @PLACEMENTS
-@pytest.mark.exhaustive
 @two_sites(nodes=(1, 3))
 async def test_a_recovered_standby_copies_again_what_it_has_lost(source, standby, *, placement):
     await create_queue(source, "jobs", placement)
@@ -191,7 +187,6 @@ async def test_a_recovered_standby_copies_again_what_it_has_lost(source, standby
 
 
 @PLACEMENTS
-@pytest.mark.exhaustive
 @two_sites(nodes=(1, 3))
 async def test_a_copy_whose_replicas_are_lost_can_be_deleted_and_is_copied_again(
     source, standby, *, placement
@@ -212,7 +207,6 @@ async def test_a_copy_whose_replicas_are_lost_can_be_deleted_and_is_copied_again
     assert await standby.drain("jobs") == values(range(2))
 
 
-@pytest.mark.exhaustive
 @PLACEMENTS
 @two_sites(nodes=1)
 async def test_a_salvaged_copy_that_lacks_a_record_is_copied_again(source, standby, *, placement):

@@ -19,7 +19,6 @@ from tests.redis.stream_states import assert_same_streams, stream_states
 from tests.simulation.mirrors.harness import NAME, two_sites
 from tests.simulation.mirrors.sockets import SocketLink
 from tests.simulation.redis.harness import ErrorReply
-from tests.tiers import tiered
 
 SOURCE = "redis://node-1:6379"
 
@@ -52,7 +51,7 @@ def adding(key, first, last):
     return ";".join(f"XADD {key} {ms}-1 n {ms}" for ms in range(first, last + 1))
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @mirroring(nodes=(1, 3))
 async def test_entries_groups_and_pending_lists_survive_failures_and_the_promotion(
     send, source, standby
@@ -86,7 +85,7 @@ async def test_entries_groups_and_pending_lists_survive_failures_and_the_promoti
         assert await send_to(standby, command) == await send(command)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @mirroring
 async def test_what_the_source_has_lost_is_reported(send, source, standby):
     await send(";".join(adding(key, 1, 3) for key in ("trimmed", "deleted", "anew", "same")))
@@ -118,7 +117,7 @@ async def test_a_new_mirror_is_copying_until_it_finds_that_nothing_matches(send,
     assert list((await standby.promote()).promotion.notes) == [notice]
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @mirroring
 async def test_a_promotion_waits_until_the_source_stops_changing(send, source, standby):
     await send(f"{adding('s', 1, 20)}; XGROUP CREATE s g 0; XREADGROUP GROUP g a STREAMS s >")
@@ -134,7 +133,7 @@ async def test_a_promotion_waits_until_the_source_stops_changing(send, source, s
     await assert_same(source, standby)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @mirroring
 async def test_a_topic_of_the_same_name_stops_only_its_stream(send, source, standby):
     await send("XADD app:a 1 n 1; XADD app:b 1 n 1; XADD other 1 n 1")
@@ -166,10 +165,8 @@ async def lose_stream(send, standby, **config):
     await asyncio.sleep(900)  # The cluster accepts the new time after its grace period.
 
 
-@pytest.mark.longer
-@pytest.mark.parametrize(
-    ("config", "kept"), tiered([({}, 1), ({"keep_deleted_ms": 86_400_000}, 0)])
-)
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("config", "kept"), [({}, 1), ({"keep_deleted_ms": 86_400_000}, 0)])
 @mirroring
 async def test_the_copy_of_a_lost_stream_expires_only_on_request(
     send, _source, standby, *, config, kept
@@ -180,7 +177,7 @@ async def test_the_copy_of_a_lost_stream_expires_only_on_request(
         assert len(await standby.read(topic.name)) == 3
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @mirroring
 async def test_no_limit_deletes_the_copy_of_a_lost_stream(send, _source, standby):
     with pytest.MonkeyPatch.context() as patch:

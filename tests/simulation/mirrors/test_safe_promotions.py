@@ -53,7 +53,7 @@ async def test_a_stopped_part_refuses_a_planned_promotion_until_it_continues(sou
     assert await standby.drain("jobs") == values(range(5))
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_behind", [True, False])
 @two_sites(nodes=1)
 async def test_a_promotion_whose_problem_shows_later_is_cancelled(source, standby, *, is_behind):

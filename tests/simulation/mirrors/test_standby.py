@@ -16,10 +16,9 @@ from tests.simulation.mirrors.queues import (
     stalled,
     values,
 )
-from tests.tiers import tiered
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @PLACEMENTS
 @two_sites(nodes=(3, 1))
 async def test_a_planned_promotion_keeps_offsets_settlements_and_dedup_ids(
@@ -47,7 +46,7 @@ async def test_a_planned_promotion_keeps_offsets_settlements_and_dedup_ids(
     assert await standby.drain("late") == values(range(5))
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @PLACEMENTS
 @two_sites(nodes=(1, 3))
 async def test_a_standby_that_has_missed_the_log_copies_what_it_lacks(
@@ -78,9 +77,9 @@ async def test_a_standby_that_has_missed_the_log_copies_what_it_lacks(
     assert await standby.drain("jobs") == values(range(110, 160))
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @PLACEMENTS
-@pytest.mark.parametrize("seed", tiered([1, 2, 3]))
+@pytest.mark.parametrize("seed", [1, 2, 3])
 @two_sites
 async def test_a_forced_promotion_tears_no_transaction_and_loses_no_dead_letter(
     source, standby, *, placement, seed
@@ -178,7 +177,7 @@ async def test_the_only_copy_of_a_deleted_topic_is_not_deleted_with_its_mirror_u
     await standby.cluster.until(lambda: not standby.catalog.mirrors, "no mirrors")
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @two_sites
 async def test_a_moved_and_grown_topic_is_followed_and_fails_back(source, standby):
     await create_queue(source, "jobs", "shared")

@@ -346,7 +346,7 @@ async def test_a_ping_overtakes_waiting_packets_in_a_websocket_but_its_end_does_
     await server.close()
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_mqtt(nodes=3)
 async def test_a_client_without_an_id_stays_connected_until_its_node_is_cut_off(cluster):
     subscriber = await cluster.connect("", 1, version=4)

@@ -97,7 +97,7 @@ async def test_a_subscription_gets_the_message_that_follows_it_on_its_node(clust
     assert client.packets[-2].kind == p.SUBACK
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 def test_a_session_has_a_limited_number_of_filters_and_levels():
     async def scenario(cluster):
         wide, deep = await cluster.connect("wide"), await cluster.connect("deep")

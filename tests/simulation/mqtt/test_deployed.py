@@ -158,7 +158,7 @@ async def test_an_operator_sees_why_a_connection_gets_nothing(cluster, client):
     assert not reasons["fine"]
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_mqtt(nodes=3)
 async def test_the_figures_cover_all_nodes_and_are_collected_only_for_subscribers(cluster):
     async def figures(client, within_s):

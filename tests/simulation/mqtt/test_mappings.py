@@ -143,7 +143,7 @@ async def test_added_partitions_keep_the_order_of_each_key(cluster, client):
         assert [data for topic, data in found if topic == str(key)] == [b"0", b"1", b"2", b"3"]
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("placement", ["dedicated", "shared"])
 def test_a_new_leader_repeats_a_batch_without_duplicates(monkeypatch, placement):
     commit, is_stuck = outbound._Forwarder._commit, True

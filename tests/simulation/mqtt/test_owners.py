@@ -17,7 +17,6 @@ from node.store.metadata.topics.model import MQTT_OWNERS_TOPIC
 from tests.simulation.api.adapters import with_api
 from tests.simulation.broker_faults import Faults
 from tests.simulation.network import NetworkFaults
-from tests.tiers import tiered
 
 
 def now():
@@ -248,7 +247,7 @@ def test_claims_share_entries_and_idle_ones_write_nothing(owners):
     owners.run(scenario, nodes=1)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("holder_leads", [False, True])
 def test_a_node_that_is_cut_off_closes_its_connection_before_another_gets_it(owners, holder_leads):
     async def scenario(cluster):
@@ -269,8 +268,8 @@ def test_a_node_that_is_cut_off_closes_its_connection_before_another_gets_it(own
     owners.run(scenario)
 
 
-@pytest.mark.longer
-@pytest.mark.parametrize("fault", tiered(["crash", "cut", "cut of one link"]))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("fault", ["crash", "cut", "cut of one link"])
 def test_connections_and_delayed_wills_outlast_the_loss_of_the_leader(owners, fault):
     async def scenario(cluster):
         leader, second, third = await owners.roles()

@@ -13,9 +13,8 @@ from tests.simulation.mirrors.harness import two_sites
 from tests.simulation.mqtt.administered import records_of
 from tests.simulation.mqtt.device import describe, queue_of
 from tests.simulation.mqtt.harness import MqttCluster, with_mqtt
-from tests.tiers import tiered
 
-pytestmark = pytest.mark.longer
+pytestmark = pytest.mark.exhaustive
 
 BOTH = [b"old", b"new"]
 
@@ -95,7 +94,7 @@ async def collect_backlog(cluster, client):
     assert await drain(client, "bound") == BOTH
 
 
-@pytest.mark.parametrize("listed_max", tiered([0, 64]), ids=["packed", "listed"])
+@pytest.mark.parametrize("listed_max", [0, 64], ids=["packed", "listed"])
 def test_a_backup_restores_sessions(monkeypatch, listed_max):
     monkeypatch.setattr(small_topics, "LISTED_MAX", listed_max)
 
@@ -117,7 +116,7 @@ def test_a_backup_restores_sessions(monkeypatch, listed_max):
     with_mqtt.run(scenario)
 
 
-@pytest.mark.parametrize("is_copied", tiered([False, True]), ids=["followed", "copied"])
+@pytest.mark.parametrize("is_copied", [False, True], ids=["followed", "copied"])
 @two_sites(nodes=1, kind=MqttCluster)
 async def test_a_promoted_standby_has_the_sessions(source, standby, *, is_copied):
     if not is_copied:

@@ -39,7 +39,7 @@ async def by_subscription(cluster: SimCluster, metric: str) -> dict[str, float]:
     return found
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @simulated
 async def test_partitions_without_a_leader_are_counted_on_big_nodes_too(cluster):
     count = PARTITIONS_SHOWN_MAX + 1
@@ -53,7 +53,7 @@ async def test_partitions_without_a_leader_are_counted_on_big_nodes_too(cluster)
     assert await leaderless(cluster, 1) == {"default/many": count, "default/one": 1}
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_backend
 async def test_a_record_that_nobody_settles_grows_old(backend: DeliveryBackend) -> None:
     """Its consumer hangs: it is there, and has what it was given."""

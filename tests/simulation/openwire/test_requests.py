@@ -144,7 +144,7 @@ async def test_a_new_temporary_queue_ends_with_its_node(cluster, *, fault):
     await asker.closed()
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(3))
 @with_openwire(nodes=3)
 async def test_consumers_with_ever_new_selectors_get_only_their_own_replies(cluster, *, seed):

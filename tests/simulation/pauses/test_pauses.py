@@ -21,8 +21,9 @@ async def is_listed(jobs, topic, name):
     return True
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(12))
-@pytest.mark.parametrize("window", tiered([1, 20], longer=1))
+@pytest.mark.parametrize("window", [1, 20])
 @with_jobs
 async def test_pauses_keep_the_order_and_use_no_attempt(jobs, *, seed, window):
     """With a window of 1, the leader has leased records ahead whenever a pause begins."""

@@ -10,7 +10,6 @@ from tests.simulation.pauses.harness import connect, counts_per_window, now, run
 from tests.simulation.pauses.links import LINKS
 from tests.simulation.whole.environment import WholeCluster
 from tests.simulation.whole.ordinary_day import links, ports
-from tests.tiers import tiered
 
 MESSAGES = 360
 RATE = 10
@@ -35,7 +34,8 @@ async def set_policy(cluster, **settings):
         await operator.policies.set_policy("incident", ".*", allow_data_loss=True, **settings)
 
 
-@pytest.mark.parametrize("protocol", tiered(LINKS, quick=2, longer=4))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("protocol", LINKS)
 def test_a_consumer_obeys_a_pause_and_a_limit(protocol, monkeypatch):
     times = []
     received = []

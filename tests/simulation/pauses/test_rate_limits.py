@@ -38,6 +38,7 @@ def consumers(jobs, kind, rate, node_ids):
     return [consume(node_id, max(10, rate // 10)) for node_id in node_ids]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("rate", "backlog", "kind"), CASES)
 @with_jobs
 async def test_the_limit_holds_from_the_first_delivery(jobs, *, rate, backlog, kind):
@@ -49,16 +50,14 @@ async def test_the_limit_holds_from_the_first_delivery(jobs, *, rate, backlog, k
         assert_rate(jobs, rate, began)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("rate", "backlog", "partition"),
-    tiered(
-        [
-            (rate, backlog, partition)
-            for rate in (20, 1, 5_000)
-            for backlog, partition in (("one", 0), ("one", 2), ("only", 0), ("spread", 0))
-        ],
-        longer=1,
-    ),
+    [
+        (rate, backlog, partition)
+        for rate in (20, 1, 5_000)
+        for backlog, partition in (("one", 0), ("one", 2), ("only", 0), ("spread", 0))
+    ],
 )
 @with_jobs
 async def test_the_limit_holds_through_a_failover(jobs, *, rate, backlog, partition):
@@ -72,7 +71,8 @@ async def test_the_limit_holds_through_a_failover(jobs, *, rate, backlog, partit
         assert_rate(jobs, rate, began)
 
 
-@pytest.mark.parametrize("rate", tiered([20, 1, 1_000], quick=0, longer=2))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("rate", [20, 1, 1_000])
 @with_jobs
 async def test_the_limit_follows_a_backlog_that_moves(jobs, *, rate):
     await jobs.create(4, rate_limit=rate)
@@ -85,6 +85,7 @@ async def test_the_limit_follows_a_backlog_that_moves(jobs, *, rate):
         assert_rate(jobs, rate, began)
 
 
+@pytest.mark.exhaustive
 @with_jobs
 async def test_retries_count_and_a_new_limit_applies_at_once(jobs):
     await jobs.create(2, rate_limit=1, rate_period_ms=3_600_000, retry_delay_ms=0)
@@ -102,6 +103,7 @@ async def test_retries_count_and_a_new_limit_applies_at_once(jobs):
         assert len(jobs.times) > before + 30
 
 
+@pytest.mark.exhaustive
 @with_jobs
 async def test_a_resume_causes_no_burst(jobs):
     await jobs.create(3, rate_limit=5, paused=True)
@@ -116,7 +118,8 @@ async def test_a_resume_causes_no_burst(jobs):
     assert {record.partition for record in jobs.records} == {0, 1, 2}
 
 
-@pytest.mark.parametrize("kind", tiered(["selector", "selective polls", "window of 1"], longer=2))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("kind", ["selector", "selective polls", "window of 1"])
 @with_jobs
 async def test_one_consumer_gets_the_whole_limit(jobs, *, kind):
     """The backlog that a selector leaves in another partition must use none of it."""

@@ -53,13 +53,8 @@ class Workers:
             await asyncio.sleep(0.3)
 
 
-@pytest.mark.parametrize(
-    "seed",
-    [
-        pytest.param(0, marks=pytest.mark.longer),
-        *(pytest.param(n, marks=pytest.mark.exhaustive) for n in range(1, 8)),
-    ],
-)
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", range(8))
 @simulated(checkpoint_entries_max=30)
 async def test_every_entry_is_delivered_as_new_once_and_acknowledged_once(cluster, *, seed):
     random = cluster.random

@@ -142,7 +142,7 @@ async def test_a_reviewed_message_keeps_its_attempts(cluster):
     assert await queue.values() == []
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_api
 async def test_a_new_leader_applies_a_ttl_that_its_predecessor_never_saw(cluster):
     queue = await declared(cluster, message_ttl_ms=900_000)

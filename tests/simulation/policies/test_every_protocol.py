@@ -48,7 +48,7 @@ def all_have(queues, *texts):
     return {queue.topic: list(texts) for queue in queues}
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_every_client
 async def test_a_ttl_and_a_length_limit_reach_the_backlog_and_dead_letter_it(clients):
     queues, dead = await each_kind(clients), await creators.declared(clients, "dead")
@@ -75,7 +75,7 @@ async def test_new_queues_refuse_overflow_until_the_policy_is_deleted(clients):
     assert await contents(clients, queues) == all_have(queues, "a", "c")
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_every_client
 async def test_unused_queues_expire_and_those_with_consumers_stay(clients):
     queues, catalog = await each_kind(clients), clients.node.broker.catalog

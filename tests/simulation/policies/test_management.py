@@ -46,7 +46,7 @@ async def test_policies_are_stored_by_namespace_name_and_kind(cluster):
     assert await listed(cluster, all_namespaces=True) == everything
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_api(nodes=1)
 async def test_invalid_policies_are_refused_by_field(cluster):
     for field, given in (

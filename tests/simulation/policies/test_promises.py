@@ -49,7 +49,7 @@ def group_commands(random):
         yield "XPENDING", None, "g"
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(20))
 def test_a_limit_that_is_not_reached_changes_no_reply_of_a_redis_group(seed):
     async def scenario(clients):
@@ -118,10 +118,10 @@ async def test_a_policys_ttl_uses_the_queues_own_dead_letter_queue(cell, *, poli
     assert (await cell.drain(), await cell.letters()) == ([], [])
 
 
-@pytest.mark.longer
-@pytest.mark.parametrize("placement", tiered(["PLACEMENT_SHARED", "PLACEMENT_DEDICATED"]))
-@pytest.mark.parametrize("is_retry", tiered([False, True], longer=1))
-@pytest.mark.parametrize("kind", tiered(["amqp-classic", "sqs-standard", "amqp-exclusive"]))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("placement", ["PLACEMENT_SHARED", "PLACEMENT_DEDICATED"])
+@pytest.mark.parametrize("is_retry", [False, True])
+@pytest.mark.parametrize("kind", ["amqp-classic", "sqs-standard", "amqp-exclusive"])
 def test_the_idle_time_begins_when_the_last_delayed_message_is_due(kind, is_retry, placement):
     async def scenario(cell):
         await set_policy(

@@ -52,6 +52,7 @@ async def consume(client, count, *, held=0):
 KEEPING = {"retention_ms": 1_000, "retention_keeps_backlog": True}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("before", "consumed", "change", "expected"),
     [

@@ -216,6 +216,7 @@ async def test_dead_letters_without_a_route_are_deleted_only_on_request(
     assert (await preview(client, delete_queue={"name": "work"})).deleted_messages == 5 - deleted
 
 
+@pytest.mark.exhaustive
 @with_client(nodes=1)
 async def test_a_seek_over_compacted_offsets_skips_only_what_is_left(cluster, client):
     await client.admin.create_topic("work", compaction=True, compaction_lag_ms=1)

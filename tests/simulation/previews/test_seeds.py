@@ -122,6 +122,7 @@ async def expire(site):
     return impacts
 
 
+@pytest.mark.exhaustive
 @seeds(7)
 @with_client(nodes=1, broker={"retention_interval_ms": 200})
 async def test_streams_imports_and_expiry_lose_no_more_than_announced(cluster, client, *, number):

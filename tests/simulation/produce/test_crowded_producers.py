@@ -77,7 +77,7 @@ def test_kafka_producers_make_room_once_their_retries_have_ended(monkeypatch):
     with_api.run(scenario, nodes=1)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 def test_a_node_whose_block_of_ids_is_older_than_a_forgotten_id_can_publish(monkeypatch):
     monkeypatch.setattr(due_commands, "_CROWDED_PRODUCERS", 0)
 

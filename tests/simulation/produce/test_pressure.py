@@ -123,7 +123,7 @@ async def with_node_away(random: Random, **host: int) -> tuple[SimCluster, dict[
     return cluster, writers
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(3))
 def test_r19_many_groups_do_not_flood_a_node_that_was_away(seed: int) -> None:
     """What they have for it together is far more than may be on the way at a time."""
@@ -168,7 +168,7 @@ def is_level(cluster: SimCluster, group_id: int) -> bool:
     return len(replicas) == 3 and len({local.group.applied_index for local in replicas}) == 1
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("lacks", ["speed", "room"])
 def test_r19_a_catch_up_waits_for_the_disk_of_its_reader(lacks: str) -> None:
     async def scenario(random: Random) -> None:

@@ -46,7 +46,7 @@ async def test_nothing_is_sent_past_what_a_deposed_leader_has_not_resolved(clust
     assert len(stream.acked) == 102
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 def test_what_comes_early_to_a_new_leader_is_not_overtaken_when_it_is_ready() -> None:
     """Followers hear of a leader before it has applied its first entry and may serve."""
 

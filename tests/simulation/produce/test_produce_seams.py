@@ -37,7 +37,7 @@ from tests.simulation.produce.harness import (
 from tests.simulation.reading_harness import with_topic
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 def test_a_partition_without_quorum_holds_up_no_other_one() -> None:
     """Its leader keeps what it was given, and that is as much as it takes; so streams wait there
     until deadlines make room, and no longer."""
@@ -195,7 +195,7 @@ def without_reading_answers(
     run_simulation(scenario, seed=1)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 def test_a_client_that_reads_no_answers_is_read_no_further() -> None:
     """Else its node would keep an answer for everything that it goes on sending."""
 
@@ -206,7 +206,7 @@ def test_a_client_that_reads_no_answers_is_read_no_further() -> None:
     without_reading_answers(ProduceLimits(connection_requests_max=16), request, check)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 def test_answers_count_by_what_they_take_and_not_by_the_size_of_their_requests() -> None:
     """A batch without partition is answered record by record: 50 empty ones take 100 bytes there,
     and 4 KB back."""

@@ -120,7 +120,7 @@ async def check_all_once_in_order(
     assert len(values) == count * len(writers)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(6))
 @with_topic
 async def test_streams_through_any_node_keep_order_while_nodes_crash(cluster, *, seed):
@@ -139,7 +139,7 @@ async def test_streams_through_any_node_keep_order_while_nodes_crash(cluster, *,
     await check_all_once_in_order(cluster, writers, 300)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(4))
 @with_topic
 async def test_streams_through_any_node_keep_order_over_a_bad_network(cluster, *, seed):
@@ -158,7 +158,7 @@ async def test_streams_through_any_node_keep_order_over_a_bad_network(cluster, *
     await check_all_once_in_order(cluster, writers, 200)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_topic
 async def test_nothing_of_an_answered_request_waits_for_the_garbage_collector(cluster: SimCluster):
     await produce(cluster, 1, batch=batch(b"first"), partition=0)

@@ -234,7 +234,7 @@ async def test_a_full_disk_is_named(cluster: SimCluster) -> None:
     assert (error.reason, error.retriable) == ("DISK_FULL", True)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_topic
 async def test_R19_storage_under_pressure_holds_and_then_throttles(cluster: SimCluster) -> None:
     for node in cluster.nodes.values():

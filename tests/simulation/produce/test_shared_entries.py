@@ -46,7 +46,7 @@ def test_repeats_are_skipped_within_one_entry(compressed):
     with_leader.run(scenario)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 def test_a_batch_has_no_limit_on_ids():
     async def scenario(cluster):
         count = 15_000

@@ -130,7 +130,7 @@ async def test_positions_outlive_their_leaders(cluster: SimCluster) -> None:
         await asyncio.sleep(2.0)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_topic(partitions=120, copies=1)
 async def test_many_partitions_without_a_leader_hold_up_none_of_the_others(cluster: SimCluster):
     """More than are asked at a time."""

@@ -44,7 +44,7 @@ NUMBERS = [b"%d" % number for number in range(30)]
 # --- whole clusters ------------------------------------------------------------------------------
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(4))
 @with_topic(partitions=2)
 async def test_readers_through_every_node_lose_and_repeat_nothing_while_leaders_crash(
@@ -66,7 +66,7 @@ async def test_readers_through_every_node_lose_and_repeat_nothing_while_leaders_
                 await all_came(follower, writer)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(6))
 @with_topic(nodes=4, partitions=3)
 async def test_whatever_goes_away_readers_and_relays_find_another_way(cluster, *, seed):

@@ -20,8 +20,9 @@ from tests.simulation.reading_harness import (
     record,
     store,
 )
-from tests.tiers import tiered
 from tests.work_clock import spend
+
+pytestmark = pytest.mark.exhaustive
 
 BYTES_MAX = 2 * TURN_BYTES
 BATCHES, BATCH_BYTES = 300, 2_000
@@ -52,8 +53,7 @@ async def received(stream: ResponseStream[Response]) -> int:
     return count
 
 
-@pytest.mark.longer
-@pytest.mark.parametrize("node_id", tiered([RELAY, 1]))
+@pytest.mark.parametrize("node_id", [RELAY, 1])
 @with_records
 async def test_readers_that_take_nothing_hold_no_more_than_the_budget(cluster, *, node_id):
     idle = [open_read(cluster, node_id, follow=True) for _ in range(40)]
@@ -68,8 +68,7 @@ async def test_readers_that_take_nothing_hold_no_more_than_the_budget(cluster, *
     assert [held_bytes(cluster, number) for number in cluster.nodes] == [0] * 4
 
 
-@pytest.mark.longer
-@pytest.mark.parametrize("node_id", tiered([1, RELAY]))
+@pytest.mark.parametrize("node_id", [1, RELAY])
 @with_records
 async def test_who_reads_has_its_turn_among_those_that_do_not(cluster, *, node_id):
     idle = [open_read(cluster, node_id, follow=True) for _ in range(10)]
@@ -86,7 +85,6 @@ async def test_who_reads_has_its_turn_among_those_that_do_not(cluster, *, node_i
     assert all(reader.result() < BATCHES for reader in ended)
 
 
-@pytest.mark.longer
 @with_records
 async def test_readers_that_wait_for_memory_do_not_poll_on_a_busy_node(cluster, *, monkeypatch):
     readers = 60
@@ -110,7 +108,6 @@ async def test_readers_that_wait_for_memory_do_not_poll_on_a_busy_node(cluster, 
         await asyncio.gather(*(next_of(stream, "end_of_partition") for stream in idle))
 
 
-@pytest.mark.exhaustive
 @with_records
 async def test_readers_may_be_slow_as_long_as_nobody_waits(cluster):
     stream = open_read(cluster, 1)

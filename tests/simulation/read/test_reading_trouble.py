@@ -37,7 +37,7 @@ from tests.simulation.reading_harness import (
 )
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_topic(nodes=4)
 async def test_a_silent_stream_has_a_heartbeat_every_15_s(cluster: SimCluster) -> None:
     loop = asyncio.get_running_loop()

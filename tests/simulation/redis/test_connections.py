@@ -129,7 +129,7 @@ def test_a_client_that_does_not_read_is_no_longer_served(monkeypatch):
     with_redis.run(scenario, nodes=1)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_redis(nodes=1)
 async def test_large_reads_of_many_clients_take_turns(cluster):
     client, budget = cluster.connect(), cluster.nodes[1].redis.budget
@@ -144,7 +144,7 @@ async def test_large_reads_of_many_clients_take_turns(cluster):
     assert await client.call("XLEN", "s") == 16
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 def test_mangled_commands_meet_no_bug(caplog):
     scripts = ";".join(SCRIPTS) + (
         "; XADD a * f v; XGROUP CREATE a g 0 MKSTREAM ENTRIESREAD 1; XINFO STREAM a FULL COUNT 1"

@@ -18,7 +18,7 @@ async def test_an_entry_that_follows_a_deletion_creates_the_stream_again(cluster
         assert await deleter.call("XRANGE", "s", "-", "+") == [[b"1-0", [b"age", b"new"]]]
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_redis
 async def test_every_node_knows_that_a_group_was_created_or_destroyed(cluster):
     clients = [cluster.connect(node_id) for node_id in (1, 2, 3)]

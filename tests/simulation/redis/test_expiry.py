@@ -69,7 +69,7 @@ async def test_pipelined_entries_continue_in_order_in_the_successor(cluster, *, 
     assert await other.call("TTL", "s") == -1
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_redis
 async def test_a_renewal_at_the_deadline_either_fails_or_keeps_the_stream(cluster):
     client, outcomes = cluster.connect(), set()
@@ -107,7 +107,7 @@ async def test_every_command_misses_a_key_whose_timer_is_late(cluster):
         await asyncio.sleep(3)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_redis
 async def test_the_deadline_outlasts_a_failover_and_a_restart(cluster):
     client = cluster.connect()

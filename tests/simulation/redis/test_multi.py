@@ -125,7 +125,7 @@ async def test_an_id_that_an_open_transaction_holds_is_refused_only_if_that_comm
     assert await reading == [[b"out", [[b"2-0", [b"f", b"v"]]]]]
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_redis
 async def test_transactions_that_add_the_same_ids_store_each_once(cluster):
     clients, keys = [cluster.connect(n) for n in (1, 2, 3)], ["a", "b", "c"]

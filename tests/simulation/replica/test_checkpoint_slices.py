@@ -45,7 +45,7 @@ class MeasuringCluster(SimCluster):
         return MeasuringEngine()
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @simulated(kind=MeasuringCluster, checkpoint_entries_max=POSITIONS // 100)
 async def test_no_batch_grows_with_the_state_of_a_partition(cluster):
     await cluster.create_topic("default/t", partitions=1)
@@ -111,7 +111,7 @@ def test_what_a_restart_applies_again_is_limited_for_all_groups_together() -> No
     run_simulation(scenario, seed=1)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 def test_checkpoints_of_many_groups_are_begun_a_few_at_a_time() -> None:
     """Each partition has some entries from its beginning: thousands of them are too many."""
 

@@ -99,7 +99,7 @@ def test_r19_new_partitions_go_to_nodes_that_have_room() -> None:
     run_simulation(scenario, seed=1)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 def test_r19_a_drain_ends_though_the_disk_it_fills_is_full() -> None:
     async def scenario(random: Random) -> None:
         cluster = await started(random, 5, *(1, 2, 3) * 6)

@@ -67,7 +67,7 @@ async def test_a_record_asked_for_alone_is_repaired(cluster: SimCluster, *, harm
     assert is_whole(node, writer)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @HARMS
 @with_topic
 async def test_a_replica_catches_up_from_one_that_is_damaged(cluster: SimCluster, *, harm: Harm):

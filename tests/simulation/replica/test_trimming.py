@@ -49,7 +49,7 @@ def log_bytes(cluster: SimCluster, group_id: int) -> list[int]:
     return [local.log.log_bytes for local in cluster.replicas(group_id)]
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(3))
 @with_writer
 async def test_an_idle_partition_keeps_nothing_of_what_was_trimmed(
@@ -71,7 +71,7 @@ async def test_an_idle_partition_keeps_nothing_of_what_was_trimmed(
     assert [found.row.base_offset for found in stored] == list(range(490, 510))
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(3))
 @with_writer
 async def test_a_busy_partition_keeps_a_bounded_tail(cluster, group_id, writer, *, seed):
@@ -85,7 +85,7 @@ async def test_a_busy_partition_keeps_a_bounded_tail(cluster, group_id, writer, 
     await agreed(cluster, group_id)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(3))
 @with_topic
 async def test_settlements_leave_the_log_though_a_record_before_them_stays(cluster, *, seed):
@@ -204,7 +204,7 @@ async def test_records_stay_for_a_subscription_that_is_about_to_go_back(cluster,
     assert local.store.machine.first_offset <= 3
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(3))
 @with_writer
 async def test_a_record_that_is_never_acknowledged_keeps_its_batch_alone(
@@ -260,7 +260,7 @@ def left(cluster: SimCluster, group_id: int) -> list[int]:
     return sorted({machine.count_records() for machine in machines})
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(3))
 @with_writer
 async def test_a_replica_that_missed_more_than_the_tail_catches_up(

@@ -145,7 +145,7 @@ async def test_a_group_between_two_leaders_gets_one_again(cluster):
     check_exactly_once(cluster, group_id, [writer])
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @simulated(seed=3)
 async def test_a_wiped_node_comes_back_as_new_and_is_given_all_again(cluster):
     """Rules R9, R10, R12 and bug class 16."""

@@ -12,7 +12,6 @@ from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.disk_copies import restore, snapshot_of
 from tests.simulation.harness import simulated
 from tests.simulation.reading_harness import group_of, transfer_leadership
-from tests.tiers import tiered
 
 pytestmark = pytest.mark.longer
 
@@ -83,8 +82,9 @@ def replica_ids(cluster):
     return {row.group_id: set(row.desired) for row in catalog.groups()}
 
 
+@pytest.mark.exhaustive
 @PLACEMENTS
-@pytest.mark.parametrize("written", tiered([0, 5, 3 * LOST], quick=2))
+@pytest.mark.parametrize("written", [0, 5, 3 * LOST])
 @pytest.mark.parametrize("seed", range(1, 4))
 @simulated
 async def test_only_the_diverged_replica_is_reported_and_rebuilt(
@@ -102,6 +102,7 @@ async def test_only_the_diverged_replica_is_reported_and_rebuilt(
     await check_rebuilt(cluster, [b"old"] * 3 + [b"new"] * written)
 
 
+@pytest.mark.exhaustive
 @PLACEMENTS
 @simulated
 async def test_a_catch_up_by_checkpoint_keeps_no_diverged_records(cluster, *, placement):
@@ -113,6 +114,7 @@ async def test_a_catch_up_by_checkpoint_keeps_no_diverged_records(cluster, *, pl
     await check_rebuilt(cluster, [b"old"] * 3 + [b"new"] * BEYOND_THE_LOG)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("elections", "written"), [(1, 0), (1, 5), (4, 0), (4, 5)])
 @pytest.mark.parametrize("seed", range(1, 4))
 @simulated
@@ -136,6 +138,7 @@ async def test_the_majority_prevails_over_an_equal_or_higher_term(
     await check_rebuilt(cluster, [b"old"] * 3 + [b"new"] * written)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("elections", [0, 4])
 @pytest.mark.parametrize("seed", range(1, 4))
 @simulated

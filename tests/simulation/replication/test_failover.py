@@ -68,8 +68,8 @@ async def time_without_leader(cluster: SimCluster, *, vanish: bool, busy: bool) 
     return asyncio.get_running_loop().time() - begun
 
 
-@pytest.mark.longer
-@pytest.mark.parametrize("busy", tiered([True, False]))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("busy", [True, False])
 @pytest.mark.parametrize("seed", range(3))
 @simulated
 async def test_a_killed_node_is_replaced_at_once(cluster, *, seed: int, busy: bool):
@@ -89,7 +89,7 @@ async def test_a_node_that_falls_silent_is_replaced_after_an_election_timeout(
     cluster.network.heal()
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @simulated(seed=5)
 async def test_a_node_that_avoids_leadership_is_given_no_leadership(cluster):
     random = cluster.random

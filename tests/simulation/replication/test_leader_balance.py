@@ -16,6 +16,8 @@ from tests.simulation.cluster import SimCluster
 from tests.simulation.harness import simulated
 from tests.simulation.loop import VirtualTimeLoop, run_simulation
 
+pytestmark = pytest.mark.exhaustive
+
 PARTITIONS = 120
 SHARE = PARTITIONS // 3  # of each node
 
@@ -30,7 +32,6 @@ def leaders(cluster: SimCluster) -> Counter[int]:
     )
 
 
-@pytest.mark.longer
 def test_a_topic_that_is_being_created_is_no_imbalance() -> None:
     async def scenario(random: Random) -> None:
         cluster = SimCluster(random)
@@ -63,7 +64,6 @@ async def after_a_crash(random: Random, balance: BalanceOptions) -> SimCluster:
     return cluster
 
 
-@pytest.mark.longer
 def test_a_node_that_comes_back_soon_leads_what_it_led() -> None:
     async def scenario(random: Random) -> None:
         cluster = await after_a_crash(random, BalanceOptions(moves_max=10))
@@ -75,7 +75,6 @@ def test_a_node_that_comes_back_soon_leads_what_it_led() -> None:
     run_simulation(scenario, seed=1)
 
 
-@pytest.mark.exhaustive
 @simulated
 async def test_leaderships_are_looked_at_in_slices(cluster):
     """Of 20,000 partitions the whole plan takes a fifth of a second."""
@@ -96,7 +95,6 @@ async def test_leaderships_are_looked_at_in_slices(cluster):
     assert max(looked_at.values()) < 3 * PARTITIONS
 
 
-@pytest.mark.longer
 def test_a_leadership_that_went_home_by_itself_is_not_asked_for() -> None:
     """A controller that has just lost its place may have moved it, or the group elected anew. Each
     that was asked for in vain held up the others for a second."""

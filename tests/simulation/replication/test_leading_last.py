@@ -131,6 +131,7 @@ async def test_it_stays_last_after_its_own_disk_has_recovered(cluster, _client):
         assert near.possible_leaders([FAR, 2]) == [2]
 
 
+@pytest.mark.exhaustive
 @with_topic(leading_last=[FAR])
 async def test_it_keeps_the_controller_only_while_the_others_miss_each_other(cluster, _client):
     def leads_controller():

@@ -129,7 +129,7 @@ async def under_load(cluster, *, partitions=4, records=150):
 SEEDS = pytest.mark.parametrize("seed", range(4))
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @SEEDS
 @under_load
 async def test_an_added_node_gets_its_share_under_load(cluster: Members, *, seed: int) -> None:
@@ -141,7 +141,7 @@ async def test_an_added_node_gets_its_share_under_load(cluster: Members, *, seed
     assert counts[4] == 3
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @SEEDS
 @under_load(nodes=4)
 async def test_a_drained_node_holds_nothing_and_may_be_removed(cluster: Members, *, seed: int):
@@ -152,7 +152,7 @@ async def test_a_drained_node_holds_nothing_and_may_be_removed(cluster: Members,
     await cluster.nodes.pop(1).stop()
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @SEEDS
 @under_load(nodes=4)
 async def test_a_node_hears_that_it_was_removed(cluster: Members, *, seed: int) -> None:
@@ -170,7 +170,7 @@ async def test_a_node_hears_that_it_was_removed(cluster: Members, *, seed: int) 
     await cluster.nodes.pop(1).stop()
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @SEEDS
 @under_load(nodes=4)
 async def test_a_drain_goes_on_through_crashes_of_the_nodes_that_lead(cluster, *, seed):
@@ -185,7 +185,7 @@ async def test_a_drain_goes_on_through_crashes_of_the_nodes_that_lead(cluster, *
     assert all(2 not in cluster.holders(g) for g in cluster.group_ids)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @SEEDS
 @under_load
 async def test_a_wiped_node_comes_back_as_somebody_new_and_is_filled_again(cluster, *, seed):
@@ -196,7 +196,7 @@ async def test_a_wiped_node_comes_back_as_somebody_new_and_is_filled_again(clust
     await cluster.until(lambda: cluster.catalog.is_gone(2, "i2.1"), "the old node 2 to be gone")
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @SEEDS
 @under_load
 async def test_a_dead_node_is_replaced_by_another(cluster: Members, *, seed: int) -> None:
@@ -209,7 +209,7 @@ async def test_a_dead_node_is_replaced_by_another(cluster: Members, *, seed: int
     del cluster.nodes[3]
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @SEEDS
 @under_load
 async def test_a_node_joins_though_it_was_not_told_of_the_one_that_leads(cluster, *, seed):
@@ -225,7 +225,7 @@ async def test_a_node_joins_though_it_was_not_told_of_the_one_that_leads(cluster
     await cluster.until(lambda: knows_itself(cluster, 5), "node 5 to hear of the cluster")
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @simulated(kind=Members)
 async def test_a_node_that_moved_is_found_by_others_that_start_with_its_old_address(cluster):
     """Their settings have it. Their catalogs know better, but may as well be older."""
@@ -253,7 +253,7 @@ async def test_a_node_that_moved_is_found_by_others_that_start_with_its_old_addr
     await cluster.check([writer])
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("third", ["is lost later", "was lost before"])
 @simulated(kind=Members)
 async def test_two_nodes_that_moved_find_each_other_when_both_start_again(cluster, *, third: str):
@@ -319,7 +319,7 @@ def knows_itself(cluster: Members, node_id: int) -> bool:
     return broker is not None and broker.controller.catalog.member(node_id) is not None
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @SEEDS
 @under_load(partitions=6)
 async def test_leaders_come_home_after_a_rolling_restart(cluster: Members, *, seed: int) -> None:
@@ -356,7 +356,7 @@ def test_the_controller_keeps_an_odd_number_of_voters(nodes: int) -> None:
     under_load.run(scenario, seed=nodes, nodes=nodes, records=20)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @under_load(seed=11, nodes=4)
 async def test_after_a_power_cut_nothing_that_was_moved_away_comes_back(cluster: Members) -> None:
     """The catalog replays the past on every node at once; replicas of the past must not wake up and

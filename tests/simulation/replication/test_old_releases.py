@@ -145,6 +145,7 @@ async def test_the_only_surviving_node_can_be_recovered(cluster, *, move_floor):
     await check_topics_continue(cluster)
 
 
+@pytest.mark.exhaustive
 @with_old_data(machine_version=OLD)
 async def test_a_node_that_lost_its_disk_joins_once_the_others_are_raised(cluster, *, move_floor):
     move_floor(cluster)

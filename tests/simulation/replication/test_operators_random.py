@@ -28,6 +28,8 @@ from tests.simulation.loop import run_simulation
 from tests.simulation.queue_workers import check_replicas
 from tests.simulation.reading_harness import records_in
 
+pytestmark = pytest.mark.exhaustive
+
 PARTITIONS = 2
 OPERATIONS = (
     *("seek", "purge", "cancel", "trim", "recreate", "recreate_topic", "alter", "redrive"),
@@ -450,13 +452,11 @@ def random_run(seed: int, workers: int = 1) -> None:
         raise AssertionError(f"seed {seed}: {error}\n  {happened}") from error
 
 
-@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(2))
 def test_each_subscription_gets_all_that_it_has_to(seed: int) -> None:
     random_run(seed)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(4))
 def test_each_subscription_gets_all_while_the_number_of_workers_changes(seed: int) -> None:
     random_run(seed, workers=2)

@@ -74,7 +74,7 @@ async def test_a_node_that_was_cut_off_waits_for_what_it_missed(cluster):
     assert is_whole(cluster, group_id)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_transfers(setting=LIMIT)
 async def test_a_partition_is_awaited_only_while_it_has_a_majority(cluster):
     (group_id,) = await create(cluster)

@@ -37,7 +37,7 @@ async def described(cluster: SimCluster, via: int) -> list[pb.PartitionDescripti
     return list((await ask(cluster, via, methods.DESCRIBE_TOPIC, request)).partitions)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @simulated(nodes=5)
 async def test_two_of_five_nodes_are_lost_and_with_them_the_majority_of_a_partition(cluster):
     await create(cluster, 1, "t", partitions=5)
@@ -80,7 +80,7 @@ async def test_two_of_five_nodes_are_lost_and_with_them_the_majority_of_a_partit
         assert partition.latest_offset == 1 + was_hurt
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @simulated(nodes=7)
 async def test_a_recovered_partition_gets_its_replicas_back_though_the_lost_ones_had_more(cluster):
     """The one that is left was away while the others took records, and changed members."""
@@ -211,7 +211,7 @@ async def give_up(cluster: SimCluster, value: bytes) -> None:
         await consumer.close()
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @simulated(nodes=5)
 async def test_a_recovered_partition_loses_no_dead_letters(cluster: SimCluster) -> None:
     """Those that it gives up now get numbers that it gave to others before, and forgot."""
@@ -229,7 +229,7 @@ async def test_a_recovered_partition_loses_no_dead_letters(cluster: SimCluster) 
     assert [letter.value for letter in await dead_letters(cluster)] == [b"a", b"b"]
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", ["queue", "stream"])
 @simulated(nodes=5)
 async def test_a_consumer_goes_on_with_a_recovered_partition(cluster: SimCluster, *, kind: str):
@@ -266,7 +266,7 @@ async def test_a_consumer_goes_on_with_a_recovered_partition(cluster: SimCluster
     await client.close()
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @simulated(nodes=5)
 async def test_receipts_from_before_a_recovery_settle_nothing_new(cluster: SimCluster) -> None:
     """Their records are lost, and others are at the same offsets now."""

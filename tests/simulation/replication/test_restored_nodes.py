@@ -91,6 +91,7 @@ async def test_a_restored_node_does_not_help_a_lagging_one_to_lead(cluster, *, c
     await store_values(cluster, 1)
 
 
+@pytest.mark.exhaustive
 @with_records
 async def test_a_node_that_is_restored_twice_into_a_running_cluster_catches_up(cluster):
     node = cluster.nodes[2]
@@ -121,6 +122,7 @@ async def test_copies_from_a_rolling_restart_continue_with_the_newest(cluster):
     await store_values(cluster, 1)
 
 
+@pytest.mark.exhaustive
 @with_records
 async def test_copies_of_one_moment_and_ordinary_restarts_mark_nothing(cluster):
     await asyncio.sleep(3 * PERIOD_S)

@@ -161,7 +161,7 @@ def catch_up_server(
     return local.group, server
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @one_behind
 async def test_r10_the_log_stays_for_each_catch_up_that_is_served(cluster, group_id):
     """One that ends takes nothing from another of the same group."""
@@ -314,7 +314,7 @@ def knows_its_size(cluster: SimCluster, group_id: int) -> bool:
     return replica_of(cluster.nodes[3], group_id).log.log_bytes > 0.9 * stored_bytes
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @simulated
 async def test_a_replica_that_caught_up_knows_how_much_it_stores(cluster):
     """It never had the entries without records that the others have deleted. The size of its log

@@ -94,7 +94,7 @@ def one_node(cluster: SimCluster, group_id: int, *, leads: bool) -> SimNode:
     )
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(3))
 @with_partition
 async def test_r14_a_flipped_bit_in_the_synced_log_makes_a_node_start_anew_and_never_with_less(
@@ -131,7 +131,7 @@ async def test_r14_a_flipped_bit_in_the_synced_log_makes_a_node_start_anew_and_n
     assert former not in leader.group.configuration.members()
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 def test_r14_an_older_copy_of_a_disk_is_noticed() -> None:
     """All in it fits together. But the leaders know what this node had acknowledged."""
 

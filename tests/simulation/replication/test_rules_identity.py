@@ -53,7 +53,7 @@ def test_r12_a_cluster_is_founded_only_when_every_initial_node_has_answered(miss
     run_simulation(scenario, seed=missing)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("wiped", [1, 2])
 def test_r12_a_wiped_node_never_founds_a_second_cluster(wiped: int) -> None:
     """Bug class 16 (rabbitmq-server#15725), the founder itself included; and if the others can not
@@ -117,7 +117,7 @@ async def test_r12_a_node_is_not_heard_as_a_replica_that_is_not_on_it(cluster, g
         assert (group.term, group.match_index(one), group.leader_replica) == before
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_partition(seed=2)
 async def test_r12_an_emptied_node_is_added_as_a_new_incarnation(cluster, group_id):
     """Dissertation §11.2: a server that lost its disk may not come back under its identity."""
@@ -137,7 +137,7 @@ async def test_r12_an_emptied_node_is_added_as_a_new_incarnation(cluster, group_
     check_exactly_once(cluster, group_id, [writer])
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_partition(seed=3)
 async def test_an_empty_node_does_not_take_the_place_of_one_that_lives(cluster, _, *, caplog):
     """Two machines were given one node id. The second one is told, and waits until the first is
@@ -163,7 +163,7 @@ async def test_an_empty_node_does_not_take_the_place_of_one_that_lives(cluster, 
     )
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @simulated(seed=4)
 async def test_an_empty_node_waits_where_the_last_copy_would_be_lost(cluster, *, caplog):
     """The disk may only lack its mount. Who knows better removes the member."""

@@ -12,7 +12,6 @@ from cluster.tasks import TaskGroup
 from node.cli.nodes.cluster import problems_of, warnings_of
 from node.messaging.routing.barrier import LEASE_S
 from tests.simulation.harness import simulated
-from tests.tiers import tiered
 
 pytestmark = pytest.mark.longer
 
@@ -78,6 +77,7 @@ async def with_topic(cluster):
         yield Scene(cluster, client)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("workers", [1, 2])
 @with_topic
 async def test_a_node_whose_disk_hangs_withdraws_and_returns(scene, *, workers):
@@ -97,6 +97,7 @@ async def test_a_node_whose_disk_hangs_withdraws_and_returns(scene, *, workers):
     assert scene.led_by(3)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("stuck", [(3,), (1, 2, 3)], ids=["one", "all"])
 @with_topic
 async def test_blocked_background_writes_count_as_a_hang_unless_all_have_them(scene, *, stuck):
@@ -112,6 +113,7 @@ async def test_blocked_background_writes_count_as_a_hang_unless_all_have_them(sc
     assert await scene.health() == []
 
 
+@pytest.mark.exhaustive
 @with_topic
 async def test_one_long_flush_disconnects_nobody(scene):
     (disk,) = scene.disks(3)
@@ -124,7 +126,8 @@ async def test_one_long_flush_disconnects_nobody(scene):
     assert scene.led_by(3)
 
 
-@pytest.mark.parametrize("workers", tiered([1, 2]))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("workers", [1, 2])
 @with_topic
 async def test_a_slow_node_leads_nothing_until_it_has_recovered(scene, *, workers):
     for engine in scene.engines(3):
@@ -198,6 +201,7 @@ async def test_a_stall_of_all_disks_is_reported_and_disconnects_nobody(scene, *,
     assert await scene.health() == []
 
 
+@pytest.mark.exhaustive
 @with_topic
 async def test_a_node_that_the_majority_needs_stays(scene):
     await scene.cluster.nodes[2].crash()
@@ -208,6 +212,7 @@ async def test_a_node_that_the_majority_needs_stays(scene):
     assert not disk.slow.is_set()
 
 
+@pytest.mark.exhaustive
 @with_topic
 async def test_a_lack_of_cpu_is_no_slow_disk(scene):
     node = scene.cluster.nodes[3]
@@ -302,6 +307,7 @@ async def test_a_follower_that_applies_nothing_delays_only_the_first_change_of_r
     nodes[3].engine.recover()
 
 
+@pytest.mark.exhaustive
 @with_topic
 async def test_a_withdrawn_node_does_not_log_each_attempt_to_reach_a_leader(scene, *, caplog):
     cluster, admin = scene.cluster, scene.client.admin

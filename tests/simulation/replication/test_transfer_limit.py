@@ -135,7 +135,7 @@ def test_a_wiped_node_keeps_to_the_limit_and_predicts_its_end(way):
     with_transfers.run(scenario, way=way)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("way", WAYS)
 def test_a_catch_up_finishes_although_producers_write_faster_than_the_limit(way):
     async def scenario(cluster):
@@ -247,7 +247,7 @@ async def test_the_pages_of_a_shared_group_are_limited(cluster):
     assert 4 < await time_until_whole(cluster, group_ids) < 10
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_transfers(way="replay", setting=LIMIT)
 async def test_a_drain_counts_the_moves_that_have_not_begun(cluster):
     group_ids = await create(cluster, partitions=8)

@@ -76,7 +76,7 @@ async def test_a_single_node_keeps_its_records_while_the_number_of_workers_chang
     assert error.reason == "NOT_ENOUGH_NODES"
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 def test_added_workers_share_the_leaderships() -> None:
     async def scenario(cluster: SimCluster) -> None:
         cluster.machines[1].start(2)

@@ -64,7 +64,7 @@ async def test_sends_to_a_named_queue_continue_and_all_others_wait(cluster):
     assert await bodies(cluster, "new") == [b"new"]
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_destinations(nodes=3)
 async def test_no_send_is_confirmed_for_a_queue_that_was_replaced_meanwhile(cluster):
     far = controller(cluster, 1) % 3 + 1

@@ -79,7 +79,7 @@ async def test_an_error_names_the_refusing_queue_to_those_who_may_describe_it(se
             await api.transactions.transact(step, context())
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_amqp(nodes=3)
 async def test_refusals_are_summed_over_the_nodes_that_answer_and_are_logged_rarely(
     cluster, *, caplog

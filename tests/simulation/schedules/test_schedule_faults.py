@@ -27,13 +27,8 @@ async def unavailable(*_):
     raise RequestRefused("NO_LEADER", "the test withholds the controller")
 
 
-@pytest.mark.parametrize(
-    "seed",
-    [
-        pytest.param(1, marks=pytest.mark.longer),
-        *(pytest.param(n, marks=pytest.mark.exhaustive) for n in range(2, 12)),
-    ],
-)
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", range(1, 12))
 @with_schedules(nodes=3)
 async def test_failovers_and_added_partitions_repeat_and_lose_nothing(cluster, client, *, seed):
     random = cluster.random
@@ -68,7 +63,7 @@ def _until_due_s(node):
     return min(((row.created_at_ms - now_ms) % 200 for row in rows), default=0) / 1000
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_schedules
 async def test_a_commit_is_remembered_for_longer_than_a_session(cluster, client):
     """The occurrence is stored, but the catalog cannot be told for a long time."""
@@ -130,7 +125,7 @@ async def test_an_outage_delays_or_skips_occurrences(cluster, client):
     assert cluster.nodes[1].broker.counters.schedule_skipped_occurrences == 10
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_schedules
 async def test_a_schedule_that_is_blocked_for_days_publishes_every_occurrence(cluster, client):
     await client.routing.declare_queue("q", length_max=1, overflow="reject-publish")
@@ -145,7 +140,7 @@ async def test_a_schedule_that_is_blocked_for_days_publishes_every_occurrence(cl
     assert received == [1, 2, 3, 4, 5, 6]
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_schedules
 async def test_a_schedule_goes_on_when_wrong_clocks_are_corrected(cluster, client):
     await client.admin.create_topic("t")

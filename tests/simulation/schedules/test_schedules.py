@@ -41,7 +41,7 @@ async def test_occurrences_are_copies_that_arrive_on_time(cluster, client):
     assert cluster.nodes[1].broker.counters.schedule_occurrences == 4
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_schedules
 async def test_a_cron_expression_starts_a_series_in_a_queue(cluster, client):
     await client.routing.declare_queue("mail@home")

@@ -209,6 +209,7 @@ async def test_an_attempt_without_an_answer_is_stored_once(
     assert await contents(cluster) == [b"1" * outputs.count(queue) for queue in ("in", "a", "b")]
 
 
+@pytest.mark.exhaustive
 @longer
 @pytest.mark.parametrize("moved", ["in", "a"])
 @with_amqp
@@ -287,6 +288,7 @@ async def forward_natively(client, job=None):
         tx.publish("", job.record.value, routing_key="a")
 
 
+@pytest.mark.exhaustive
 @longer
 @pytest.mark.parametrize("is_racing", [False, True])
 @with_backups

@@ -67,7 +67,7 @@ async def in_order(scene, early, late, action):
     )
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_backups
 async def test_a_whole_backup_restores_small_and_large_queues_into_a_larger_cluster(scene):
     routing = scene.client.routing
@@ -116,7 +116,7 @@ async def test_the_command_of_an_older_release_saves_shared_queues_as_dedicated_
         await scene.create(as_older_command)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_redis
 async def test_streams_keep_their_ids_groups_and_deadlines(cluster):
     redis = cluster.connect(1)

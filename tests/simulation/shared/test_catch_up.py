@@ -123,6 +123,7 @@ async def miss_changes(cluster):
     return expected
 
 
+@pytest.mark.exhaustive
 @with_api(host=NO_TAIL)
 async def test_only_the_difference_is_sent_and_written(cluster, *, streams):
     expected = await miss_changes(cluster)
@@ -138,6 +139,7 @@ async def test_only_the_difference_is_sent_and_written(cluster, *, streams):
     assert await node.salvage() == []
 
 
+@pytest.mark.exhaustive
 @with_api(host=NO_TAIL)
 async def test_a_difference_replaces_state_in_separate_pages(cluster, *, streams, monkeypatch):
     monkeypatch.setattr(instance, "_INLINE_BYTES_MAX", 0)
@@ -147,6 +149,7 @@ async def test_a_difference_replaces_state_in_separate_pages(cluster, *, streams
     assert (streams.data.count(b"<new>"), streams.data.count(b"<kept>")) == (12, 0)
 
 
+@pytest.mark.exhaustive
 @with_api(host=NO_TAIL)
 async def test_a_complete_copy_takes_its_place(cluster, *, streams, monkeypatch):
     monkeypatch.setattr(differences, "LAST_BATCH_BYTES_MAX", 1_000)
@@ -156,6 +159,7 @@ async def test_a_complete_copy_takes_its_place(cluster, *, streams, monkeypatch)
     assert streams.data.count(b"<kept>") == 8
 
 
+@pytest.mark.exhaustive
 @with_api(host=NO_TAIL)
 async def test_scattered_trims_need_no_complete_copy(cluster, *, streams, monkeypatch):
     monkeypatch.setattr(differences, "LAST_BATCH_BYTES_MAX", 16_000)
@@ -231,6 +235,7 @@ async def crash_after(node, writes):
     await node.crash()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("step", [7, pytest.param(1, marks=exhaustive)])
 @with_api(host=NO_TAIL)
 async def test_a_crash_after_any_write_loses_nothing(cluster, *, step):
@@ -314,6 +319,7 @@ async def space_health(cluster):
         return "\n".join(warnings_of(seen) + await space_warnings(client, seen))
 
 
+@pytest.mark.exhaustive
 @with_api(host=NO_TAIL)
 async def test_a_full_follower_frees_what_it_has_staged_and_what_is_trimmed(cluster, *, streams):
     expected = await miss_changes(cluster)
@@ -332,6 +338,7 @@ async def test_a_full_follower_frees_what_it_has_staged_and_what_is_trimmed(clus
     await check_follower(cluster, expected)
 
 
+@pytest.mark.exhaustive
 @with_api(host=NO_TAIL | {"room_bytes_min": 1_000_000})
 async def test_a_catch_up_waits_until_the_difference_fits(cluster, *, streams, caplog):
     expected = await miss_changes(cluster)

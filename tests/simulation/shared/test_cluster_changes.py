@@ -24,6 +24,7 @@ def voters(cluster):
     return {len(catalog.group(one).observed.voters) for one in catalog.shared_groups().group_ids}
 
 
+@pytest.mark.exhaustive
 @with_api(nodes=1)
 async def test_they_gain_replicas_with_the_cluster_and_leave_a_drained_node_during_a_move(cluster):
     await create_filled(cluster, "a", "b", "c")

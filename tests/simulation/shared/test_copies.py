@@ -291,6 +291,7 @@ async def test_a_group_forgets_an_idle_sender(cluster):
         await copies.ask(request)
 
 
+@pytest.mark.exhaustive
 @longer
 @with_api(nodes=1)
 async def test_a_load_measures_the_backlog_of_a_byte_limit_in_steps(cluster, *, monkeypatch):
@@ -311,7 +312,7 @@ async def test_a_load_measures_the_backlog_of_a_byte_limit_in_steps(cluster, *, 
     assert max(map(len, steps)) < 500 < sum(map(len, steps))
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=exhaustive) for n in range(1, 8))])
 def test_what_a_replica_has_loaded_changes_nothing(seed, monkeypatch):
     """Node 1 loads instances at random, node 2 unloads them, and any node may crash."""

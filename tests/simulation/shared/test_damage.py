@@ -71,7 +71,7 @@ async def test_a_block_that_stays_damaged_stops_one_replica(cluster):
     assert await ids(cluster) == [1, 2, 3, 4, 5]
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", [b"e", b"r"])
 @with_redis(checkpoint_entries_max=5)
 async def test_the_sender_of_a_catch_up_repairs_a_damaged_record(cluster, *, kind):

@@ -46,7 +46,7 @@ async def add_subscription(cluster, topic, kind, expiry_ms):
     await api_of(cluster).admin.create_subscription(request, ANYONE)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 def test_subscriptions_expire_through_the_due_index_after_their_last_use(monkeypatch):
     polls, uses = [], SubscriptionUseProbe.uses
     monkeypatch.setattr(SubscriptionUseProbe, "uses", lambda *a: polls.append(1) or uses(*a))

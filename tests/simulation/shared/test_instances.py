@@ -41,8 +41,8 @@ async def test_streams_share_groups_and_survive_unloading_and_a_restart(cluster)
     await assert_entries(cluster.connect(1), 3)
 
 
-@pytest.mark.longer
-@pytest.mark.parametrize("wipe", [False, pytest.param(True, marks=pytest.mark.longer)])
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("wipe", [False, True])
 @with_redis(checkpoint_entries_max=5)
 async def test_a_node_catches_up_with_the_pages_of_the_catalog_and_the_groups(cluster, *, wipe):
     client, node = cluster.connect(1), cluster.nodes[3]
@@ -76,7 +76,7 @@ async def test_a_node_catches_up_with_the_pages_of_the_catalog_and_the_groups(cl
         assert len(local.store.read(0, bytes_max=1 << 20)) == 7
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_redis
 async def test_parked_streams_expire_under_a_new_leader_and_leave_nothing_behind(cluster):
     client = cluster.connect()
@@ -95,7 +95,7 @@ async def test_parked_streams_expire_under_a_new_leader_and_leave_nothing_behind
     assert len(names) <= 2
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_amqp
 async def test_a_parked_queue_dead_letters_its_expired_message_and_then_expires(cluster):
     channel = await cluster.channel(1)

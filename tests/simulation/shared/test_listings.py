@@ -168,7 +168,7 @@ async def gauge(readers, name):
     return {sample.labels["topic"]: sample.value for sample in samples}
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_api
 async def test_parked_queues_show_their_backlog_and_stay_parked(cluster):
     readers = [(broker, InstanceReader(broker.router)) for broker in cluster.brokers()]
@@ -212,7 +212,7 @@ async def test_among_many_the_statistics_cover_a_parked_queue_if_it_is_named(
     assert [(one.topic, one.backlog_records) for one in found.subscriptions] == [("default/b", 1)]
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @secured
 async def test_the_storage_quota_counts_parked_and_busy_topics(s):
     async def stored_bytes():

@@ -28,6 +28,8 @@ from tests.simulation.mqtt.harness import with_mqtt
 from tests.simulation.redis.harness import with_redis
 from tests.simulation.shared.harness import shared_replicas, until_parked
 
+pytestmark = pytest.mark.exhaustive
+
 COUNT = 24
 CACHED = 8  # No cache may have more of them.
 
@@ -104,7 +106,6 @@ def holders(cluster, keys):
     return found
 
 
-@pytest.mark.longer
 @with_amqp(nodes=2)
 async def test_queues(cluster, *, count_alive):
     channels = [await cluster.channel(1), await cluster.channel(2)]
@@ -122,7 +123,6 @@ async def test_queues(cluster, *, count_alive):
     await assert_nothing_is_left(cluster, count_alive)
 
 
-@pytest.mark.longer
 @with_redis(nodes=2)
 async def test_streams(cluster, *, count_alive):
     client = cluster.connect(1)
@@ -136,7 +136,6 @@ async def test_streams(cluster, *, count_alive):
     await assert_nothing_is_left(cluster, count_alive)
 
 
-@pytest.mark.exhaustive
 def test_offline_mqtt_sessions(count_alive):
     async def scenario(cluster):
         for number in range(COUNT):
@@ -158,7 +157,6 @@ def test_offline_mqtt_sessions(count_alive):
     with_mqtt.run(scenario, nodes=2)
 
 
-@pytest.mark.longer
 def test_deleted_streams_do_not_wait_for_a_checkpoint(monkeypatch, count_alive):
     async def scenario(cluster):
         client = cluster.connect(1)

@@ -104,6 +104,7 @@ async def test_a_policy_moves_what_fits_and_the_rest_later(cluster, *, monkeypat
     assert await queue.values() == BODIES
 
 
+@pytest.mark.exhaustive
 @with_api(kind=WholeCluster, nodes=1, prepare=small_disks.install)
 async def test_a_move_gets_freed_space_before_publishers_after_a_restart(cluster, *, monkeypatch):
     monkeypatch.setattr(apply, "SHARED_GROUPS", 1)

@@ -140,7 +140,7 @@ async def test_the_catalog_refuses_what_needs_a_group_that_a_topic_lacks(cluster
     assert topic_of(cluster) == topic
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("wipe", [False, True])
 @with_redis
 async def test_a_founder_that_misses_the_move_catches_up(cluster, *, wipe):
@@ -179,7 +179,7 @@ async def test_crashes_at_any_point_lose_nothing_and_a_deletion_leaves_nothing(c
         assert stored in ([], [keys.group_key(topic.group_ids[0], keys.IDENTITY)])
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_redis
 async def test_appends_during_a_move_are_stored_once(cluster):
     client = cluster.connect(2)

@@ -72,7 +72,7 @@ async def test_an_open_transaction_commits_after_its_topic_has_moved(cluster):
     assert (await client.values("a"), await client.values("b")) == ([b"1", b"2"], [b"1"])
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_api(nodes=5)
 async def test_moving_a_replica_or_demanding_more_takes_a_topic_out_of_its_group(cluster):
     await Client(cluster).topics("s", "wide", placement=pb.PLACEMENT_SHARED)

@@ -37,7 +37,7 @@ async def test_a_group_is_blocked_while_any_of_its_messages_is_in_flight(sqs):
     assert bodies(await sqs.receive(QUEUE)) == ["a2", "a3"]
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_sqs
 async def test_a_duplicate_gets_the_answer_of_its_original_for_five_minutes(sqs):
     await sqs.create(QUEUE, **FIFO)

@@ -153,7 +153,7 @@ async def test_the_delay_of_a_queue_applies(sns):
     assert await sns.bodies("later") == ["a", "b"]
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_sns
 async def test_a_fifo_topic_drops_duplicates_for_five_minutes(sns):
     await sns.create("t.fifo", **FIFO_TOPIC)

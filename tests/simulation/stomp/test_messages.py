@@ -274,7 +274,7 @@ async def test_a_subscription_without_a_client_id_is_not_durable(cluster, *, ver
     assert not catalog.subscriptions_of(catalog.topic_by_name("default/a").number)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_stomp
 async def test_a_cron_schedule_fires_every_minute(cluster):
     client, clock = await cluster.connect(), cluster.nodes[1].clock
@@ -289,7 +289,7 @@ async def test_a_cron_schedule_fires_every_minute(cluster):
     assert minutes[1] == minutes[0] + 1
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_stomp(nodes=3)
 async def test_a_queue_with_auto_delete_goes_with_its_last_consumer(cluster):
     async def subscribed(queue, node_id):

@@ -16,7 +16,6 @@ from tests.integration.backups import values
 from tests.simulation.backup.harness import BackupScene
 from tests.simulation.remote_store import StoreFaults
 from tests.simulation.tiering.duty_harness import LATE_S, with_tiering
-from tests.tiers import tiered
 
 pytestmark = pytest.mark.longer
 
@@ -214,7 +213,8 @@ async def test_a_forced_recovery_keeps_the_survivors_objects_and_collects_the_ot
     assert await scene.read() == kept
 
 
-@pytest.mark.parametrize("seed", tiered(range(1, 41), quick=0, longer=1))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", range(1, 41))
 @with_tiering
 async def test_a_faulty_store_during_leader_changes_and_purges(scene, *, seed):
     async def disturb(scene):

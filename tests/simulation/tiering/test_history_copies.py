@@ -68,6 +68,7 @@ async def test_a_capture_keeps_offloaded_records_that_are_deleted_meanwhile(clus
         assert numbers(await read(other)) == list(range(60))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("standby_offloads", [False, True])
 def test_a_standby_copies_history_and_keeps_a_boundary_of_its_own(standby_offloads):
     async def scenario(source, standby):

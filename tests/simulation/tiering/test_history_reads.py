@@ -37,7 +37,7 @@ async def test_a_read_returns_every_record_that_is_neither_deleted_nor_aborted(c
     assert numbers([await client.admin.get_record("t", 0, 7)]) == [7]
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_history(nodes=3)
 async def test_many_partitions_share_the_cache_through_every_node(cluster, client):
     await client.admin.create_topic("t", partitions=7, replication_factor=2)

@@ -37,9 +37,10 @@ async def beside(scene, copy):
         yield other
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("kind", "nodes"),
-    tiered([("salvage", 1), ("files", 3), ("snapshot", 1), ("snapshot", 3)], quick=1, longer=2),
+    [("salvage", 1), ("files", 3), ("snapshot", 1), ("snapshot", 3)],
 )
 @with_tiering
 async def test_a_copy_beside_the_original_reads_and_changes_nothing(scene, *, kind, nodes):
@@ -82,7 +83,7 @@ def test_a_copy_from_before_the_first_upload_changes_nothing(monkeypatch):
     with_tiering.run(scenario, nodes=1)
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_tiering(nodes=1, remote_grace_ms=60_000)
 async def test_a_snapshot_that_cannot_be_told_from_its_idle_original_stops_both(scene):
     await fill(scene)
@@ -121,7 +122,7 @@ async def test_an_object_of_a_later_state_stops_collection_until_an_operator_dec
     await scene.until(lambda: not scene.stored(), "deletes")
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_tiering(nodes=1, remote_grace_ms=45_000)
 async def test_a_snapshot_from_before_a_deletion_restores_whole_and_displaces_the_former_owner(
     scene,
@@ -164,8 +165,8 @@ async def test_restarts_neither_shorten_nor_restart_the_grace_period(scene, *, r
     assert len(names.claims_in(scene.store.objects)) <= 3
 
 
-@pytest.mark.longer
-@pytest.mark.parametrize("wipes", tiered([True, False]))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("wipes", [True, False])
 @with_tiering
 async def test_replacing_or_moving_every_directory_in_turn_needs_no_operator(scene, *, wipes):
     await fill(scene)

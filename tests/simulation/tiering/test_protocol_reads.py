@@ -67,6 +67,7 @@ def ids(entries):
     return [int(entry_id[:-2]) for entry_id, _ in entries]
 
 
+@pytest.mark.exhaustive
 @with_history(kind=RedisCluster)
 async def test_redis_commands_reach_offloaded_entries(cluster, client):
     call, kept = (await stream(cluster, client)).call, [n for n in range(5, 61) if n % 20]

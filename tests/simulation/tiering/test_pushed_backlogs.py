@@ -29,6 +29,7 @@ def numbers(messages):
     return [int(one.body) for one in messages]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("fault", "text"), [("lost", "is missing"), ("down", "store failed")])
 @with_history(kind=AmqpCluster, nodes=3)
 async def test_a_get_fails_instead_of_finding_the_queue_empty(cluster, client, *, fault, text):

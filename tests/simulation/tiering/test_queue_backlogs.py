@@ -159,7 +159,7 @@ async def test_an_outage_is_reported_costs_no_attempt_and_stalls_nothing_else(
     assert leader_of(cluster).group.term == term
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @with_history
 async def test_a_limit_in_bytes_holds_and_does_not_make_producers_wait_for_the_store(
     cluster, client

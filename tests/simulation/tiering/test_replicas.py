@@ -6,7 +6,6 @@ from cluster.interfaces import CorruptRow
 from node.store.storage import keys
 from tests.simulation.damage import replica_of
 from tests.simulation.tiering.duty_harness import LOCAL_BYTES, VALUE_BYTES, with_tiering
-from tests.tiers import tiered
 
 pytestmark = pytest.mark.longer
 
@@ -46,7 +45,8 @@ async def has_everything(scene, node):
     return all(value in found for value in scene.sent)
 
 
-@pytest.mark.parametrize("wipe", tiered([True, False]))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("wipe", [True, False])
 @with_tiering
 async def test_a_catch_up_copies_only_the_local_part(scene, *, wipe):
     await scene.create()
@@ -68,6 +68,7 @@ async def test_a_catch_up_copies_only_the_local_part(scene, *, wipe):
     assert not any(value in entries for value in scene.sent[:100])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(20))
 @with_tiering(checkpoint_entries_max=7)
 async def test_crashes_between_offloads_and_checkpoints_lose_nothing(scene, *, seed):

@@ -107,7 +107,7 @@ async def test_many_partitions_write_no_name_twice_in_a_second(scene):
     assert not scene.store.throttled
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_in_use", [False, True])
 @with_tiering
 async def test_a_node_without_the_store_makes_no_other_rewrite_its_probe(scene, *, is_in_use):

@@ -187,13 +187,8 @@ async def consume(writer: Transactor, name: str, received: list[pb.Delivery], wi
             await consumer.ack(*leases)
 
 
-@pytest.mark.parametrize(
-    "seed",
-    [
-        pytest.param(0, marks=pytest.mark.longer),
-        *(pytest.param(n, marks=pytest.mark.exhaustive) for n in range(1, 16)),
-    ],
-)
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", range(16))
 @with_transactor
 async def test_every_kind_of_subscription_receives_exactly_the_committed_records(writer, *, seed):
     cluster, random = writer.cluster, writer.cluster.random

@@ -23,7 +23,6 @@ from tests.simulation.transient.harness import (
     send,
     service_of,
 )
-from tests.tiers import tiered
 
 NAME = "celery@host.celery.pidbox"
 
@@ -205,8 +204,8 @@ async def contend(cluster, draw, connections):
         connections.append(connection)
 
 
-@pytest.mark.longer
-@pytest.mark.parametrize("seed", tiered([1, 2]))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", [1, 2])
 @with_api
 async def test_the_catalog_and_the_nodes_agree_after_random_faults(cluster, *, seed):
     draw, connections, tasks = Random(seed), [], []

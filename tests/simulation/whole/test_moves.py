@@ -3,10 +3,10 @@
 import pytest
 
 from tests.simulation.whole.run import run_seed
-from tests.tiers import tiered
 
 
-@pytest.mark.parametrize("seed", tiered(range(12), quick=0, longer=1))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", range(12))
 def test_a_moved_message_is_processed_in_one_queue(seed):
     report = run_seed(seed, "moves")
     assert report.failure() == ""

@@ -61,7 +61,8 @@ def test_the_subscribers_of_an_sns_topic_get_each_message_once_and_in_order(seed
         assert report.facts[fact] > 0 or report.facts["rolling upgrade"]
 
 
-@pytest.mark.parametrize("seed", tiered(range(20), quick=0, longer=1))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", range(20))
 def test_a_queue_obeys_its_pauses_and_its_rate_limit(seed):
     report = run_seed(seed, "pauses")
     assert report.failure() == ""
@@ -69,28 +70,32 @@ def test_a_queue_obeys_its_pauses_and_its_rate_limit(seed):
     assert report.facts["queue paused"] > 0 or is_disturbed
 
 
-@pytest.mark.parametrize("seed", tiered(range(20), quick=0, longer=1))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", range(20))
 def test_a_jms_reply_reaches_only_its_requester_and_its_queue_ends(seed):
     report = run_seed(seed, "jms_requests")
     assert report.failure() == ""
     assert report.facts["JMS reply received"] > 0
 
 
-@pytest.mark.parametrize("seed", tiered(range(40), quick=0, longer=1))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", range(40))
 def test_the_messages_of_a_deployment_end_where_its_configuration_permits(seed):
     report = run_seed(seed, "deployments")
     assert report.failure() == ""
     assert report.facts["deployment: messages judged"] > 0
 
 
-@pytest.mark.parametrize("seed", tiered(range(2, 22), quick=0, longer=2))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", range(2, 22))
 def test_one_remedy_restores_a_cluster_whose_disks_are_full(seed):
     report = run_seed(seed, "backlogs")
     assert report.failure() == ""
     assert report.facts["backlog: returning to health"] == 1
 
 
-@pytest.mark.parametrize("seed", tiered(range(30), quick=0, longer=1))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", range(30))
 def test_bystanders_notice_nothing_of_an_ordinary_day(seed):
     report = run_seed(seed, "ordinary_day")
     assert report.failure() == ""
@@ -105,14 +110,16 @@ def test_the_other_nodes_carry_on_beside_a_sick_disk(seed):
     assert any(fact.startswith("sick disk") for fact in report.facts)
 
 
-@pytest.mark.parametrize("seed", tiered(range(20), quick=0, longer=1))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", range(20))
 def test_nodes_that_lead_last_end_with_nothing_that_others_could_lead(seed):
     report = run_seed(seed, "leading_last")
     assert report.failure() == ""
     assert report.facts["node that leads last"] > 0
 
 
-@pytest.mark.parametrize("seed", tiered(range(20), quick=0, longer=1))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", range(20))
 def test_transactions_within_a_shared_group_are_whole(seed):
     report = run_seed(seed, "amqp_transactions")
     assert report.failure() == ""

@@ -6,12 +6,11 @@ from node.log.tiering import collector
 from node.log.tiering.agreement import StoreAgreement
 from node.log.tiering.uploader import Uploader
 from tests.simulation.whole.run import run_seed
-from tests.tiers import tiered
 
-pytestmark = pytest.mark.longer
+pytestmark = pytest.mark.exhaustive
 
 
-@pytest.mark.parametrize("seed", tiered(range(40)))
+@pytest.mark.parametrize("seed", range(40))
 def test_offloaded_records_survive_and_unused_objects_go(seed):
     report = run_seed(seed, "tiering")
     assert report.failure() == ""
@@ -51,7 +50,6 @@ def delete_nothing(patch):
     patch.setattr(collector.ObjectDeleter, "schedule", lambda *_arguments: None)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("plant", "rule"),
     [
