@@ -310,7 +310,7 @@ def promote(name: str, force: bool, dry_run: bool, wait: bool, wait_s: float, ye
     """
     impact = run(lambda client: client.mirrors.estimate_promotion(name))
     if dry_run:
-        show_estimate(impact, current_output())
+        show_estimate(impact, current_output(), is_forced=force)
         return
     warn_of_losses(impact, "this promotion")
     permit = permit_for(impact or PolicyImpact(), yes=yes)

@@ -90,7 +90,7 @@ def show_plan(response: pb.CreateMirrorResponse, output: Output) -> None:
         failures.warn(f"the source has more than these {len(response.plan):,} items")
 
 
-def show_estimate(impact: PolicyImpact | None, output: Output) -> None:
+def show_estimate(impact: PolicyImpact | None, output: Output, *, is_forced: bool) -> None:
     if impact is None:
         text = "there is no estimate, because the mirror has ended or a node runs an older release"
         raise failures.CommandFailed("OPERATION_CONFLICT", text)
@@ -100,6 +100,8 @@ def show_estimate(impact: PolicyImpact | None, output: Output) -> None:
     print_losses(impact)
     loss = described_loss(impact) if impact.may_delete_data else "deletes nothing that has arrived"
     print(f"This promotion {loss}.")
+    if is_forced:
+        print("It gives up whatever has not arrived. `quorumq mirror status` shows the lag.")
     print("This was a dry run. Nothing was changed.")
 
 

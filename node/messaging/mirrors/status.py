@@ -66,6 +66,7 @@ async def describe(tools: MirrorTools, row: StoredMirror) -> pb.Mirror:
     elif row.promotion:
         status.promotion.ParseFromString(row.promotion)
         status.promotion.ClearField("consent")
+        status.is_lag_unknown |= status.promotion.is_forced
     return status
 
 

@@ -12,6 +12,7 @@ from tests.simulation.mirrors.queues import send
 pytestmark = pytest.mark.longer
 
 
+@pytest.mark.exhaustive
 @with_backlog
 async def test_a_source_that_answers_is_never_behind(source, site):
     await start_drain(site)
@@ -38,6 +39,7 @@ async def test_a_frozen_source_is_behind_before_its_connections_time_out(source,
     await site.caught_up()
 
 
+@pytest.mark.exhaustive
 @with_backlog
 async def test_the_lag_of_a_frozen_source_stays_unknown_during_a_promotion(source, site):
     await start_drain(site)
@@ -60,6 +62,7 @@ async def test_a_forced_promotion_does_not_claim_the_rest_of_a_backlog(source, s
     await start_drain(site, bytes_per_s=500)
     await site.until(lambda one: not one.is_copying and one.lag_ms >= 2_000)
 
-    report = (await site.promote(force=True)).promotion
+    promoted = await site.promote(force=True)
     assert 0 < (await site.client.routing.get_queue("jobs")).ready_messages < 500
-    assert report.complete_until_ms == 0
+    assert promoted.promotion.complete_until_ms == 0
+    assert promoted.is_lag_unknown

@@ -3,10 +3,11 @@
 import re
 
 from node.cli.framework.output import Output
-from node.cli.mirrors.display import progress_line, show_mirror, show_plan
+from node.cli.mirrors.display import progress_line, show_estimate, show_mirror, show_plan
 from node.cli.nodes.dev_standby import DevStandby
 from node.local_node import LocalNode
 from quorumq.v1 import mirrors_pb2 as pb
+from quorumq.v1.policies_pb2 import PolicyImpact
 
 
 def test_a_plan_without_topics_says_that_nothing_matches(capsys):
@@ -67,6 +68,13 @@ def test_a_promotion_does_not_count_down_from_an_unknown_lag():
     assert progress_line(mirror) == "draining"
     mirror.lag_records = 7
     assert progress_line(mirror) == "draining: about 7 changes to go"
+
+
+def test_the_dry_run_of_a_forced_promotion_says_that_it_gives_up_the_rest(capsys):
+    show_estimate(PolicyImpact(), Output("table"), is_forced=False)
+    assert "gives up" not in capsys.readouterr().out
+    show_estimate(PolicyImpact(), Output("table"), is_forced=True)
+    assert "gives up whatever has not arrived" in capsys.readouterr().out
 
 
 def test_a_forced_drain_says_where_the_rest_is(capsys):
