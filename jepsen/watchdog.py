@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Mapping
 from typing import Any
 
 from jepsen.cluster import NodeFailed
+from jepsen.workloads.workload import together
 
 _GRACE_S = 5.0
 
@@ -34,7 +35,7 @@ async def require_progress(starts: Mapping[str, Awaitable[None]], *, within_s: f
 
     try:
         async with asyncio.timeout(within_s):
-            await asyncio.gather(*map(wait_for, starts))
+            await together(*map(wait_for, starts))
     except TimeoutError:
         print_tasks()
         raise NodeFailed(
