@@ -271,7 +271,6 @@ async def forward_one(channel):
     channel.send(m.TxCommit())
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(("victim", "entries"), list(failover_cases()))
 def test_a_commit_is_whole_whichever_node_fails_at_whichever_step(victim, entries):
     async def scenario(cluster):

@@ -21,6 +21,7 @@ from node.store.replica import codec
 from node.store.replica.instance_group import InstanceGroup
 from tests.simulation.mqtt.device import Device, group_of, state_of
 from tests.simulation.mqtt.harness import with_mqtt
+from tests.tiers import tiered
 
 _STEPS = Append, ChangeMqttSession, StageInputs, EndTransaction
 
@@ -134,9 +135,8 @@ _CASES = [(2, "publisher", 2, 9), (2, "leader", 4, 13)]
 _CASES += [(qos, victim, 0, 1) for qos in (1, 2) for victim in _VICTIMS]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(1, 4))
-@pytest.mark.parametrize(("qos", "victim", "first", "stride"), _CASES)
+@pytest.mark.parametrize(("qos", "victim", "first", "stride"), tiered(_CASES, quick=0, longer=2))
 def test_no_kill_loses_repeats_or_reorders_a_message(monkeypatch, qos, victim, first, stride, seed):
     """Only QoS 1 may repeat one."""
 
