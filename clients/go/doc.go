@@ -18,4 +18,4 @@
 package quorumq
 
 // Version is the version of this library.
-const Version = "0.9.0"
+const Version = "0.10.0-dev"

@@ -3,7 +3,7 @@
   <modelVersion>4.0.0</modelVersion>
   <groupId>io.quorumq</groupId>
   <artifactId>quorumq-client</artifactId>
-  <version>0.9.0</version>
+  <version>0.10.0-dev</version>
   <name>quorumq client</name>
   <description>Client library for the quorumq message broker</description>
 

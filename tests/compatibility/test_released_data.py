@@ -28,6 +28,7 @@ from tests.integration.test_encryption_keys import until_encrypted
         "48456098",
         "ef639244",
         "11b16a28",
+        "17f5be18",
     ],
 )
 async def test_the_folders_of_a_killed_cluster_open_whole(release: Releases, commit: str) -> None:

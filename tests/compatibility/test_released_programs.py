@@ -20,7 +20,7 @@ from quorumq import connect
 from tests.compatibility.releases import CURRENT, Release, Releases
 from tests.integration.metrics import get
 
-LATEST = "11b16a28"
+LATEST = "17f5be18"
 COMMANDS = (
     "topic create orders --partitions 2",
     "subscription create orders billing --kind queue",

@@ -105,4 +105,4 @@ from quorumq.security import Security as Security
 from quorumq.servers import DEFAULT_SERVERS as DEFAULT_SERVERS
 from quorumq.transaction import Transaction as Transaction
 
-__version__ = "0.9.0"
+__version__ = "0.10.0.dev0"
