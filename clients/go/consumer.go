@@ -40,7 +40,7 @@ type ConsumerOptions struct {
 	// Selector is an SQL-92 condition on headers, such as "region = 'eu'". The consumer of a queue receives only the
 	// records that match it, and the others stay for other consumers.
 	Selector string
-	// MaxMessageBytes limits the size of a record, from 64 KiB to 64 MiB. The default is 4 MiB.
+	// MaxMessageBytes limits the size of a record, from 64 KiB to 64 MiB. The default, 20 MiB, fits every record.
 	MaxMessageBytes int
 	// OnAssigned is called before the first record of a stream partition that the consumer has gained. It holds up
 	// the consumer, so it must not wait for records, confirmations or Close.

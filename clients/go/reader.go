@@ -22,7 +22,7 @@ type ReaderOptions struct {
 	Partitions []int
 	// StopAtEnd ends the reader after the records that were stored when it was opened.
 	StopAtEnd bool
-	// MaxMessageBytes limits the size of a record, from 64 KiB to 64 MiB. The default is 4 MiB.
+	// MaxMessageBytes limits the size of a record, from 64 KiB to 64 MiB. The default, 20 MiB, fits every record.
 	MaxMessageBytes int
 }
 
@@ -81,7 +81,7 @@ func (c *Client) NewReader(ctx context.Context, topic string, options *ReaderOpt
 }
 
 func resolveMaxMessageBytes(bytes int) (uint32, error) {
-	if bytes = cmp.Or(bytes, 4<<20); bytes < 64<<10 || bytes > 64<<20 {
+	if bytes = cmp.Or(bytes, 20<<20); bytes < 64<<10 || bytes > 64<<20 {
 		return 0, invalid("MaxMessageBytes must be between 64 KiB and 64 MiB, not %d", bytes)
 	}
 	return uint32(bytes), nil

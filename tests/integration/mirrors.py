@@ -22,5 +22,5 @@ def is_promoted(mirror: pb.Mirror) -> bool:
 
 
 async def values(client: Client, topic: str) -> list[bytes | None]:
-    async with client.reader(topic, follow=False, max_message_bytes=17 << 20) as reader:
+    async with client.reader(topic, follow=False) as reader:
         return [record.value async for record in reader]

@@ -198,10 +198,9 @@ async def test_a_record_of_exactly_the_limit_is_stored(library):
 
 
 async def test_a_record_above_the_message_limit_is_reported_and_skipped(library):
-    large = os.urandom(5 * MIB)
-    await library.create_topic(record_bytes_max=6 * MIB, batch_bytes_max=6 * MIB)
-    await library.produce([{"value": b"0"}, {"value": large}, {"value": b"2"}])
-    reader = await library.open("reader", follow=False)
+    await library.create_topic()
+    await library.produce([{"value": b"0"}, {"value": os.urandom(70_000)}, {"value": b"2"}])
+    reader = await library.open("reader", follow=False, max_message_bytes=65_536)
     before, after = [await reader.call("read", records_max=10) for _ in range(2)]
     assert_error(before["error"], "InvalidRequest", "RECORD_TOO_LARGE")
     assert [[record["offset"] for record in part["records"]] for part in (before, after)] == [
@@ -209,7 +208,15 @@ async def test_a_record_above_the_message_limit_is_reported_and_skipped(library)
         [2],
     ]
     assert after["ended"]
-    assert (await library.read_all(max_message_bytes=8 * MIB))[1]["value"] == large
+
+
+async def test_default_options_receive_the_largest_record(library, observer):
+    largest = os.urandom(16 * MIB - 100)
+    await library.create_topic(record_bytes_max=16 * MIB)
+    await library.subscribe()
+    await observer.send(library.topic, largest)
+    assert [record["value"] for record in await library.read_all()] == [largest]
+    assert (await receive(await library.consumer()))["value"] == largest
 
 
 async def test_batches_follow_a_limit_that_was_lowered(library, observer):

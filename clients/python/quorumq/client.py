@@ -18,7 +18,7 @@ from quorumq.arguments import (
     names_arguments,
     seconds,
 )
-from quorumq.channel import ChannelFactory
+from quorumq.channel import MESSAGE_BYTES_MAX, ChannelFactory
 from quorumq.channel_security import ChannelSecurity
 from quorumq.client_guard import ClientGuard
 from quorumq.connection import Connection
@@ -38,7 +38,7 @@ from quorumq.producer import (
     Producer,
 )
 from quorumq.pulling import Outcome, PulledRecord, pull, settle
-from quorumq.reader import MAX_MESSAGE_BYTES, Reader
+from quorumq.reader import Reader
 from quorumq.records import Headers, Record, RecordMetadata, RecordOptions
 from quorumq.requests import Requests
 from quorumq.routing import Routing
@@ -178,7 +178,7 @@ class Client:
         follow: bool = True,
         max_records: int | None = None,
         by_created: bool = False,
-        max_message_bytes: int = MAX_MESSAGE_BYTES,
+        max_message_bytes: int = MESSAGE_BYTES_MAX,
         timeout_ms: Duration = 30_000,
     ) -> Reader:
         """Creates a reader of a topic. See `Reader` for an example.
@@ -192,7 +192,7 @@ class Client:
             max_records: The number of records after which iteration stops.
             by_created: Whether to compare a `Time` with producer timestamps, not append times.
             max_message_bytes: The largest response to accept. A larger record raises RecordTooLarge
-                and is skipped.
+                and is skipped. The default fits every record.
             timeout_ms: How long to retry before raising an error.
         """
         reader = Reader(
@@ -224,7 +224,7 @@ class Client:
         priority: int = 0,
         name: str = "",
         selector: str = "",
-        max_message_bytes: int = MAX_MESSAGE_BYTES,
+        max_message_bytes: int = MESSAGE_BYTES_MAX,
         timeout_ms: Duration = 30_000,
         on_assigned: PartitionListener | None = None,
         on_revoked: PartitionListener | None = None,
@@ -445,7 +445,6 @@ class Client:
 
         Raises:
             NotFound: The topic or the subscription does not exist.
-            RecordTooLarge: The only available records are too large for a response.
         """
         request = messaging_pb2.PullRequest(
             topic=topic,
@@ -455,6 +454,7 @@ class Client:
             lease_ms=milliseconds("lease_ms", lease_ms),
             key_runs=key_runs,
             selector=selector,
+            max_message_bytes=MESSAGE_BYTES_MAX,
         )
         pulling = pull(self.connection, request, timeout_s=seconds("timeout_ms", timeout_ms))
         if self._spans is None:

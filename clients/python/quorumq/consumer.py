@@ -23,6 +23,7 @@ from quorumq.arguments import (
     wrong_type,
 )
 from quorumq.broker_clock import BrokerClock
+from quorumq.channel import MESSAGE_BYTES_MAX
 from quorumq.connection import Connection, report
 from quorumq.consume_link import ConsumeLink
 from quorumq.consumed import HELD, ConsumedRecord, HeldRecords
@@ -31,7 +32,6 @@ from quorumq.forking import inherited_error
 from quorumq.handling import ErrorHandler, RecordHandler, RecordHandling
 from quorumq.inbox import Inbox
 from quorumq.lease_keeper import keep_leases
-from quorumq.reader import MAX_MESSAGE_BYTES
 from quorumq.settling import TOLD_TOGETHER_S
 from quorumq.stream_positions import PartitionListener, StreamPositions
 from quorumq.tasks import Tasks
@@ -111,7 +111,7 @@ class Consumer:
         priority: int = 0,
         name: str = "",
         selector: str = "",
-        max_message_bytes: int = MAX_MESSAGE_BYTES,
+        max_message_bytes: int = MESSAGE_BYTES_MAX,
         timeout_ms: Duration = 30_000,
         on_assigned: PartitionListener | None = None,
         on_revoked: PartitionListener | None = None,

@@ -17,6 +17,7 @@ from quorumq.arguments import (
     seconds,
     wrong_type,
 )
+from quorumq.channel import MESSAGE_BYTES_MAX
 from quorumq.connection import Connection, TopicRoute
 from quorumq.errors import Closed, OffsetOutOfRange, PartitionNotFound, QuorumqError
 from quorumq.fetching import Fetched, Fetcher, FetchPosition, PartitionFound, Skipped
@@ -25,8 +26,6 @@ from quorumq.read_batch import ReadBatch
 from quorumq.records import Record
 from quorumq.tasks import Tasks
 from quorumq.v1.messaging_pb2 import PartitionsAdded
-
-MAX_MESSAGE_BYTES = 4 * 1024 * 1024
 
 
 class Reader:
@@ -66,7 +65,7 @@ class Reader:
         follow: bool = True,
         max_records: int | None = None,
         by_created: bool = False,
-        max_message_bytes: int = MAX_MESSAGE_BYTES,
+        max_message_bytes: int = MESSAGE_BYTES_MAX,
         timeout_ms: Duration = 30_000,
     ) -> None:
         check_name("topic", topic)

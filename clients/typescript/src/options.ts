@@ -41,6 +41,6 @@ export function epochMs(name: string, time: Date | number): bigint {
 }
 
 /** @internal Validates the `maxMessageBytes` option of readers and consumers. */
-export function maxMessageBytes(bytes = 4 * 1024 * 1024): number {
+export function maxMessageBytes(bytes = 20 * 1024 * 1024): number {
   return integer("maxMessageBytes", bytes, 65_536, 64 * 1024 * 1024);
 }

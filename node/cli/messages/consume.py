@@ -13,7 +13,7 @@ from cluster.tasks import TaskGroup
 from node.cli.framework import failures, option
 from node.cli.framework.numbers import Seconds, limit_option
 from node.cli.framework.session import change, current_settings, failed
-from node.cli.messages.read import MESSAGE_BYTES_MAX, VALUE, Printer
+from node.cli.messages.read import VALUE, Printer
 from node.cli.messages.record_process import execute, may_overflow_arguments
 from node.cli.resources.subscriptions import queue_or_subscription_arguments
 from quorumq import Client, ConsumedRecord, Consumer, QuorumqError
@@ -116,7 +116,6 @@ def command(
             subscription,
             window_records=min(window, count or window),
             max_processing_ms=_PROCESSING_MS_MAX,
-            max_message_bytes=MESSAGE_BYTES_MAX,
             timeout_ms=int(settings.timeout_s * 1000),
             **consumer_options,
         )

@@ -27,8 +27,6 @@ from quorumq import Client, ConsumedRecord, Reader, Record, Start, Time
 from quorumq.errors import Corrupt, RecordTooLarge
 from quorumq.v1.admin_pb2 import KEY_HASH_QUORUMQ, KEY_HASH_UNSPECIFIED, KeyHash
 
-MESSAGE_BYTES_MAX = 18 << 20  # the largest record there may be
-
 _BODY_BYTES_MAX = 256 << 10
 _ID_HEADERS = ("message-id", "JMSMessageID")
 
@@ -155,7 +153,6 @@ def command(
             client.reader,
             topic,
             **given,
-            max_message_bytes=MESSAGE_BYTES_MAX,
             timeout_ms=int(settings.timeout_s * 1000),
         )
         whole = open_reader(partitions=partitions or None)

@@ -14,7 +14,6 @@ from node.base.records.deaths import DEATHS_HEADER, LETTER_PREFIX, parse_deaths,
 from node.cli.framework import session
 from node.cli.framework.output import record_dict
 from node.cli.messages.merged_reader import MergedReader
-from node.cli.messages.read import MESSAGE_BYTES_MAX
 from quorumq import Client, Reader, Record
 from quorumq.v1 import admin_pb2 as pb
 
@@ -24,7 +23,6 @@ def reader_factory(client: Client, topic: str) -> Callable[..., Reader]:
         client.reader,
         topic,
         follow=False,
-        max_message_bytes=MESSAGE_BYTES_MAX,
         timeout_ms=int(session.current_settings().timeout_s * 1000),
     )
 

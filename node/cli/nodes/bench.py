@@ -13,7 +13,6 @@ from node.cli.framework.configs import config_option, settings_given
 from node.cli.framework.numbers import ByteSize, FiniteRange, Seconds
 from node.cli.framework.output import Output
 from node.cli.framework.session import current_settings, options, run
-from node.cli.messages.read import MESSAGE_BYTES_MAX
 from node.cli.nodes.load_generator import SEQUENCE_BYTES, LoadGenerator, LoadProfile
 from quorumq import Client, QuorumqError
 from quorumq.errors import NotFound
@@ -123,7 +122,6 @@ async def benchmark(
                 topic,
                 _SUBSCRIPTION,
                 window_records=10_000,
-                max_message_bytes=MESSAGE_BYTES_MAX,
                 timeout_ms=timeout_ms,
             )
             await stack.enter_async_context(consumer)

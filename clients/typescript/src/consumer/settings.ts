@@ -18,7 +18,7 @@ export interface ConsumerOptions extends CallOptions {
   name?: string;
   /** An SQL-92 condition on headers, such as `region = 'eu'`. Other records of a queue stay for other consumers. */
   selector?: string;
-  /** Larger records are reported as `RECORD_TOO_LARGE`. The default is 4 MiB. */
+  /** Larger records are reported as `RECORD_TOO_LARGE`. The default, 20 MiB, fits every record. */
   maxMessageBytes?: number;
   /** Called when a stream consumer gets a partition, before any of its records. */
   onAssigned?: (partition: number) => unknown;

@@ -16,7 +16,7 @@ export interface ReaderOptions extends CallOptions {
   partitions?: readonly number[];
   /** Whether to wait for new records, which is the default, or to stop at the end that the topic had on opening. */
   follow?: boolean;
-  /** Larger records are reported as `RECORD_TOO_LARGE` and skipped. The default is 4 MiB. */
+  /** Larger records are reported as `RECORD_TOO_LARGE` and skipped. The default, 20 MiB, fits every record. */
   maxMessageBytes?: number;
 }
 

@@ -7,6 +7,9 @@ import java.time.Instant;
 
 /** Validates the arguments of public methods. */
 final class Arguments {
+  /** Fits the largest record that a broker can store, with the response around it. */
+  static final int DEFAULT_MESSAGE_BYTES = 20 << 20;
+
   static final Duration YEAR = Duration.ofDays(365);
 
   /** The protocol keeps 64-bit numbers within the range that JavaScript represents exactly. */

@@ -132,7 +132,7 @@ public final class RecordConsumer implements AutoCloseable {
               .setTopic(topic)
               .setSubscription(subscription)
               .setSessionTimeoutMs(30_000)
-              .setMaxMessageBytes(4 << 20)
+              .setMaxMessageBytes(Arguments.DEFAULT_MESSAGE_BYTES)
               .addAcceptCodecs(Codec.CODEC_ZSTD)
               .setAcceptAttachedSettled(true);
     }
@@ -198,7 +198,7 @@ public final class RecordConsumer implements AutoCloseable {
       return this;
     }
 
-    /** Sets the size above which a record is reported and skipped. The default is 4 MiB. */
+    /** Sets the size above which a record is reported and skipped. By default, all fit. */
     public Builder maxMessageBytes(int bytes) {
       opening.setMaxMessageBytes(Arguments.messageBytes(bytes));
       return this;

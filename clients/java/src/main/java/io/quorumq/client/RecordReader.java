@@ -193,7 +193,7 @@ public final class RecordReader implements AutoCloseable, Iterable<StoredRecord>
     private Start start = Start.EARLIEST;
     private List<Integer> partitions;
     private boolean follow = true;
-    private int maxMessageBytes = 4 << 20;
+    private int maxMessageBytes = Arguments.DEFAULT_MESSAGE_BYTES;
 
     Builder(Cluster cluster, Resources resources, String topic) {
       this.cluster = cluster;
@@ -231,7 +231,7 @@ public final class RecordReader implements AutoCloseable, Iterable<StoredRecord>
       return this;
     }
 
-    /** Sets the size above which a record is reported and skipped. The default is 4 MiB. */
+    /** Sets the size above which a record is reported and skipped. By default, all fit. */
     public Builder maxMessageBytes(int bytes) {
       maxMessageBytes = Arguments.messageBytes(bytes);
       return this;
