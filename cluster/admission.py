@@ -134,7 +134,7 @@ class Admission:
         greetings = await asyncio.gather(*(self._greet(peer, address) for address in addresses))
         answers = [greeting for greeting in greetings if greeting is not None]
         for answer in answers:
-            if _is_another_process(answer, peer):
+            if answer.boot_id != peer.boot_id:
                 address, _ = split_endpoint(answer.member.peer_endpoint)
                 return f"that node is running at {address}"
         if answers:
@@ -210,9 +210,3 @@ class Admission:
             logger.error("%s. It advertises %s", warning, address)
         now = asyncio.get_running_loop().time()
         self._duplicates[peer.boot_id] = _Duplicate(reason, warning, now)
-
-
-def _is_another_process(greeting: pb.GreetResponse, peer: Peer) -> bool:
-    if greeting.boot_id:
-        return greeting.boot_id != peer.boot_id
-    return greeting.member.peer_endpoint != peer.endpoint  # Releases up to 0.7.0 send no boot id.

@@ -98,12 +98,7 @@ class Divergences:
         has compacted the entries that would show the difference. Raises PeerError."""
         if not (index := group.commit_index):
             return
-        try:
-            term = await self._ask_term(group, self._node_of(sender), index)
-        except PeerError as error:
-            if error.code == "UNIMPLEMENTED":  # The node runs an older release.
-                return
-            raise
+        term = await self._ask_term(group, self._node_of(sender), index)
         if term and group.failure is None and _contradicts(group, index, term):
             self._oppose(group, sender, index)
             group.core.snapshot_refused()

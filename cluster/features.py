@@ -14,9 +14,8 @@ MACHINE_VERSION: Final = 30
 
 # The oldest version that this software serves, and the release that introduced it. Older data is
 # raised to it first. Rolling upgrades and mirrors work only from this version on.
-SERVED_VERSION_MIN: Final = 28
-SERVED_RELEASE_MIN: Final = "0.7.0"
-INTERMEDIATE_RELEASE: Final = "0.8.0"  # Older clusters can reach it by a rolling upgrade.
+SERVED_VERSION_MIN: Final = 30
+SERVED_RELEASE_MIN: Final = "0.9.0"
 
 QUEUES: Final = 2  # Queue subscriptions, and the commands that describe and redrive them.
 STREAM_OWNERS: Final = 2

@@ -19,7 +19,7 @@ class PeerTooOld(UnknownMachineVersion):
         super().__init__(
             f"{finding}, and a rolling upgrade to this release needs quorumq"
             f" {features.SERVED_RELEASE_MIN} (machine version {features.SERVED_VERSION_MIN}) or"
-            f" later. Either upgrade all nodes to {features.INTERMEDIATE_RELEASE} first, or stop"
+            f" later. Either upgrade all nodes to {features.SERVED_RELEASE_MIN} first, or stop"
             " all nodes and then start each with this release"
         )
 

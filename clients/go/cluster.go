@@ -225,7 +225,7 @@ func (c *cluster) topic(ctx context.Context, name string) (*pb.TopicMetadata, er
 
 // topicMetadata is like topic. With confirmPartitions, a node that may have missed added partitions does not answer.
 func (c *cluster) topicMetadata(ctx context.Context, name string, confirmPartitions bool) (*pb.TopicMetadata, error) {
-	request := &pb.GetMetadataRequest{Topics: []string{name}, AcceptGrowth: true, ConfirmPartitions: confirmPartitions}
+	request := &pb.GetMetadataRequest{Topics: []string{name}, ConfirmPartitions: confirmPartitions}
 	reply, err := c.admin.GetMetadata(ctx, request)
 	if err != nil {
 		return nil, err

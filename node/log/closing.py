@@ -22,7 +22,6 @@ from dataclasses import dataclass
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.wrappers_pb2 import UInt64Value
 
-from cluster import features
 from cluster.api import Cluster
 from cluster.controller.commands import Done
 from cluster.tasks import TaskGroup
@@ -56,10 +55,6 @@ class TopicClosing:
         self._require = self.router.offer("partition.require_catalog", self._require_here)
         self.router.watch_catalog(self._wake)
         self.tasks.start(while_leading(self.cluster.machine, self._reopen_overdue), name="closing")
-
-    @property
-    def is_available(self) -> bool:
-        return self._catalog.counters.machine_version >= features.CLOSED_TOPICS
 
     @asynccontextmanager
     async def closed(

@@ -15,7 +15,6 @@ from copy import deepcopy
 from dataclasses import dataclass, replace
 from itertools import filterfalse
 
-from cluster import features
 from cluster.api import Cluster
 from cluster.controller import commands as c
 from cluster.controller.model import OperationKind
@@ -60,7 +59,6 @@ from node.store.metadata.topics.topic_settings import (
     TIERING_FIELDS,
     asks_for_tiering,
     feature_level_of,
-    settings_of,
     violations,
     with_defaults,
 )
@@ -103,10 +101,6 @@ class AdminTopics:
         created_id = ""
         if topic is None:
             self.tiering.check_limits(None, config, "config")
-            if config.key_hash:
-                await self.router.ensure_cluster_version(features.KEY_HASHES)
-            if config.protected:
-                await self.router.ensure_cluster_version(features.PROTECTION)
             if request.validate_only:
                 return pb.CreateTopicResponse(topic=self._preview(make()))
             created_id = await self._create(make, deadline)
@@ -233,10 +227,6 @@ class AdminTopics:
 
     async def _check_change(self, topic: Topic, command: t.AlterTopic, deadline: Deadline) -> None:
         await self.tiering.check_change(topic, command.settings, deadline)
-        if pb.TopicConfig.FromString(command.settings).key_hash != settings_of(topic).key_hash:
-            await self.router.ensure_cluster_version(features.KEY_HASHES)
-        if pb.TopicConfig.FromString(command.settings).protected:
-            await self.router.ensure_cluster_version(features.PROTECTION)
         if command.moves_keys:
             await self.growth.check_partitions(topic, deadline)
 
@@ -316,13 +306,12 @@ class AdminTopics:
         # A mirror's settings are those of its source, and only the factor is its own.
         keeps_settings = topic.mirror and list(named_fields) == ["replication_factor"]
         settings = stored_settings(new, self._feature_level, pending)
-        knows_hashes = self.access.catalog.counters.machine_version >= features.KEY_HASHES
         command = t.AlterTopic(
             topic_id=topic.topic_id,
             settings_version=topic.settings_version,
             settings=topic.settings if keeps_settings else settings,
             replication_factor=factor,
-            moves_keys=knows_hashes and new.key_hash != old.key_hash and topic.partitions > 1,
+            moves_keys=new.key_hash != old.key_hash and topic.partitions > 1,
         )
         return topic, command, new.partitions
 

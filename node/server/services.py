@@ -599,7 +599,7 @@ class Services:
             counters=self._counters,
             transient=self._exclusive_queues,
         )
-        self._logins = LoginStore(cluster, access.catalog, authenticator, self._tasks)
+        self._logins = LoginStore(cluster, authenticator, self._tasks)
         self._router.watch_catalog(admission.catalog_changed)
         self._tasks.start(admission.review_tickets(), name="revocation")
         # Deny entries can be prepared while authentication is disabled.

@@ -37,6 +37,7 @@ COMMITS = {
     "11b16a28": "11b16a28c43a3b0c8680b392ee0558caeeab2026",
     "17f5be18": "17f5be1843a816ffc1448a66f190d31e7678e123",
 }
+LATEST = "17f5be18"  # A rolling upgrade works from this release.
 _TIMEOUT_S = 200
 _LOCATE_PACKAGES = (
     "from importlib.util import find_spec as f; print(f('node').origin, f('quorumq').origin)"

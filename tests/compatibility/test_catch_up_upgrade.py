@@ -5,6 +5,7 @@ import pytest
 
 from node.local_cluster import LocalCluster
 from quorumq import connect
+from tests.compatibility.releases import LATEST
 from tests.integration.watching import in_sync
 
 SETTINGS = {"checkpoint_entries_max": 10, "tail_bytes_max": "4KiB"}
@@ -28,7 +29,7 @@ async def test_a_shared_group_catches_up_between_releases(release):
             received = [(await queue.get(timeout=30)).body for _ in bodies]
         assert sorted(received) == sorted(bodies)
 
-    old = release("11b16a28").environment
+    old = release(LATEST).environment
     async with (
         LocalCluster(environment=old, settings=SETTINGS, amqp=True) as cluster,
         await connect(cluster.servers) as client,

@@ -1,4 +1,4 @@
-"""A cluster with a label keeps its listeners and its mirror of Redis through a rolling upgrade."""
+"""A cluster with a label keeps its listeners and its mirror of Redis through an upgrade."""
 
 import pytest
 import redis
@@ -6,7 +6,7 @@ import redis
 from node.local_cluster import LocalCluster
 from quorumq import connect
 from quorumq.v1 import mirrors_pb2
-from tests.compatibility.upgrading import SETTINGS, outdated, upgrade
+from tests.compatibility.upgrading import SETTINGS, upgrade_all
 from tests.integration.mirrors import until_mirror, values
 from tests.integration.watching import until_none
 from tests.kafka.wire import WireConnection
@@ -37,17 +37,13 @@ async def test_listeners_stay_advertised_and_a_lost_stream_keeps_its_copy(releas
         LocalCluster(environment=old, settings=settings, kafka=True) as cluster,
         await connect(cluster.servers) as client,
     ):
-        await client.admin.create_topic("load")
         source_url = origin.nodes[1].redis_url
         with redis.Redis.from_url(source_url) as source:
             source.xadd("orders", {"value": "only copy"})
             await client.mirrors.create_mirror("moving", source_url)
             await until_mirror(client, "moving", lambda one: one.topics)
             await until_none(lambda: is_empty(client, "orders"))
-            for node_id in cluster.nodes:
-                await upgrade(cluster, client, node_id)
-                await until_none(lambda: wrong_brokers(cluster))
-            await until_none(lambda: outdated(cluster, client))
+            await upgrade_all(cluster, client)
             await until_none(lambda: wrong_brokers(cluster))
 
             # The upgrade notes have this step.

@@ -14,7 +14,7 @@ from tests.integration.watching import until_none
 
 
 def waits_for_upgrade(mirror) -> bool:
-    return "a mirror needs quorumq 0.7.0 or later there; upgrade the source" in str(mirror)
+    return "a mirror needs quorumq 0.9.0 or later there; upgrade the source" in str(mirror)
 
 
 @pytest.mark.exhaustive

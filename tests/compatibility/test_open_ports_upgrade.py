@@ -8,7 +8,6 @@ import pytest
 from node.local_cluster import LocalCluster
 from node.local_node import NodeEnded
 from quorumq import connect
-from tests.compatibility.upgrading import upgrade
 from tests.integration.namespaces import python_in_namespace
 from tests.integration.watching import in_sync
 
@@ -20,15 +19,15 @@ STEPS = {
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", ["open", "logins"])
-async def test_the_step_is_taken_before_a_rolling_upgrade(release, tmp_path, kind):
+async def test_the_step_is_taken_before_an_upgrade(release, tmp_path, kind):
     (tmp_path / "root.token").write_text("0123456789abcdef" * 2)
     arguments = json.dumps([kind, release("11b16a28").environment, str(tmp_path / "root.token")])
-    program = f"import asyncio, {__name__} as test; asyncio.run(test.roll(*{arguments}))"
+    program = f"import asyncio, {__name__} as test; asyncio.run(test.take_step(*{arguments}))"
     result = python_in_namespace("-c", program)
     assert result.returncode == 0, result.stderr
 
 
-async def roll(kind, old_release, token_file):
+async def take_step(kind, old_release, token_file):
     """It listens on all addresses, so it must run in a network namespace."""
     has_logins = kind == "logins"
     settings = {"auth_mode": "required", "auth_root_token_file": token_file} if has_logins else {}
@@ -44,18 +43,19 @@ async def roll(kind, old_release, token_file):
         await client.security.grant("prometheus", "describe", cluster=True)
         token = await client.security.create_token("prometheus")
         login = {"Authorization": f"Bearer {token.secret}"}
+        await client.send("load", b"record")
+        await cluster.stop()
+        cluster.nodes[1].environment = {}  # It lacks the step's variable.
         with pytest.raises(NodeEnded):
-            await upgrade(cluster, client, 1)  # This drops the step's variable.
+            await cluster.restart(1)
         assert cluster.nodes[1].exit_code == 2
 
-        for node_id, node in cluster.nodes.items():
-            await cluster.stop_node(node_id)
+        for node in cluster.nodes.values():
             node.environment = STEPS[kind]
-            await cluster.restart(node_id)
-            await in_sync(client, "load")
-            await client.send("load", b"record")
-            for scraped in cluster.nodes.values():
-                url = f"http://{scraped.metrics_endpoint}/metrics"
-                async with aiohttp.request("GET", url, headers=login) as response:
-                    assert response.status == 200
-        assert len([record async for record in client.reader("load", follow=False)]) == 3
+        await cluster.start()
+        await in_sync(client, "load")
+        for node in cluster.nodes.values():
+            url = f"http://{node.metrics_endpoint}/metrics"
+            async with aiohttp.request("GET", url, headers=login) as response:
+                assert response.status == 200
+        assert [one.value async for one in client.reader("load", follow=False)] == [b"record"]

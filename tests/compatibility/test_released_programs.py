@@ -17,10 +17,9 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from node.local_cluster import LocalCluster
 from quorumq import connect
-from tests.compatibility.releases import CURRENT, Release, Releases
+from tests.compatibility.releases import CURRENT, LATEST, Release, Releases
 from tests.integration.metrics import get
 
-LATEST = "17f5be18"
 COMMANDS = (
     "topic create orders --partitions 2",
     "subscription create orders billing --kind queue",

@@ -1,12 +1,10 @@
-"""Browser sessions work through every node while older nodes still keep only their own."""
+"""Browser sessions work through every node during a rolling upgrade, and outlast it."""
 
 from __future__ import annotations
 
-import pytest
-
 from node.local_cluster import LocalCluster
 from quorumq import connect
-from tests.compatibility.releases import Releases
+from tests.compatibility.releases import LATEST, Releases
 from tests.compatibility.upgrading import upgrade
 from tests.integration.http_client import HttpCaller
 
@@ -23,12 +21,9 @@ async def statuses(cluster: LocalCluster, cookie: dict[str, str]) -> set[int]:
     return {(await caller.post("security/WhoAmI")).status for caller in callers}
 
 
-@pytest.mark.parametrize(
-    "commit", [pytest.param("ef639244", marks=pytest.mark.exhaustive), "11b16a28"]
-)
-async def test_sessions_begin_and_end_at_any_node(release: Releases, commit: str) -> None:
+async def test_sessions_begin_and_end_at_any_node(release: Releases) -> None:
     async with (
-        LocalCluster(environment=release(commit).environment, secure=True, http=True) as cluster,
+        LocalCluster(environment=release(LATEST).environment, secure=True, http=True) as cluster,
         connect(cluster.servers, **cluster.client_options) as root,
     ):
         await root.admin.create_topic("load")  # `upgrade` waits for its replicas.
@@ -41,11 +36,14 @@ async def test_sessions_begin_and_end_at_any_node(release: Releases, commit: str
             assert answer.status == 200
             assert await statuses(cluster, cookie) == {401}
 
-        of_new_node = await sign_in(cluster, 1)
-        of_old_node = await sign_in(cluster, 3)
-        await upgrade(cluster, root, 2)
-        assert await statuses(cluster, of_old_node) == {200}
-        await upgrade(cluster, root, 3)
-        assert await statuses(cluster, of_old_node) == {401}
-        cluster.kill(1)
-        await HttpCaller(cluster.nodes[3], of_new_node).call("security/WhoAmI")
+        # A node of the release still asks the accepting node about a session that it does not know.
+        cookie = await sign_in(cluster, 1)
+        unknown = {name: value[:-8] + "x" * 8 for name, value in cookie.items()}
+        assert await statuses(cluster, unknown) == {401}
+        answer = await HttpCaller(cluster.nodes[2], unknown).send("DELETE", "session")
+        assert answer.status == 200
+
+        cookie = await sign_in(cluster, 3)
+        for node_id in 2, 3:
+            await upgrade(cluster, root, node_id)
+            assert await statuses(cluster, cookie) == {200}

@@ -21,7 +21,7 @@ from tests.integration.watching import nodes, until_none
 
 pytestmark = pytest.mark.exhaustive
 
-BOTH_WAYS = "upgrade all nodes to 0.8.0 first, or stop all nodes"
+BOTH_WAYS = "upgrade all nodes to 0.9.0 first, or stop all nodes"
 
 
 async def start_in_vain(node: LocalNode) -> str:
@@ -31,7 +31,9 @@ async def start_in_vain(node: LocalNode) -> str:
     return node.last_words()
 
 
-@pytest.mark.parametrize("commit", ["48456098", "caa75d83", "e3a3ca73", "3060666", "2d91155b"])
+@pytest.mark.parametrize(
+    "commit", ["11b16a28", "ef639244", "48456098", "caa75d83", "e3a3ca73", "3060666", "2d91155b"]
+)
 async def test_a_rolling_upgrade_is_refused_and_a_majority_upgrades_at_once(
     release: Releases, commit: str
 ) -> None:

@@ -5,26 +5,23 @@ from __future__ import annotations
 
 import pytest
 
+from cluster import features
 from node.base.startup import EXIT_OK, WrongVersion
 from node.local_cluster import LocalCluster
 from quorumq import Client, connect
-from tests.compatibility.releases import Releases
+from tests.compatibility.releases import LATEST, Releases
 from tests.compatibility.upgrading import SETTINGS, outdated, upgrade, upgrade_all
 from tests.integration.queue_load import QueueLoad
 from tests.integration.watching import in_sync, until_none
 from tests.stress.chaos import PARTITIONS, Traffic
-from tests.tiers import tiered
 
 BATCHES = 250  # of a partition, so that its log no longer begins with its first entry
 BATCH_BYTES = 64
 PROGRESS = 60  # records
 
 
-@pytest.mark.parametrize(("commit", "old_version"), tiered([("11b16a28", 29), ("ef639244", 28)]))
-async def test_a_rolling_upgrade_loses_repeats_and_reorders_nothing(
-    release: Releases, commit: str, old_version: int
-) -> None:
-    old_code = release(commit).environment
+async def test_a_rolling_upgrade_loses_repeats_and_reorders_nothing(release: Releases) -> None:
+    old_code = release(LATEST).environment
     async with (
         LocalCluster(environment=old_code, settings=SETTINGS) as cluster,
         await connect(cluster.servers) as client,
@@ -34,13 +31,15 @@ async def test_a_rolling_upgrade_loses_repeats_and_reorders_nothing(
         traffic = Traffic(client, other, "load", pause_s=0.25)
         for node_id in cluster.nodes:
             version = (await client.admin.get_cluster()).machine_version
-            assert version == old_version
+            assert version == features.SERVED_VERSION_MIN
             await upgrade(cluster, client, node_id)
             if node_id == 1:
                 await copy_between_versions(cluster, client)
         await until_none(lambda: outdated(cluster, client))
         await traffic.finish(within_s=60.0)
         traffic.history.check()
+        if features.MACHINE_VERSION == features.SERVED_VERSION_MIN:
+            return
         # There is no way back: old code must not apply what it does not know.
         assert await cluster.stop_node(3) == EXIT_OK
         cluster.nodes[3].environment.update(old_code)
@@ -49,7 +48,7 @@ async def test_a_rolling_upgrade_loses_repeats_and_reorders_nothing(
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("commit", ["3060666", "5c4ed57", "a23290fc"])
+@pytest.mark.parametrize("commit", ["3060666", "5c4ed57", "a23290fc", "ef639244", "11b16a28"])
 async def test_consumers_keep_what_they_hold_while_all_nodes_stop_for_an_upgrade(
     release: Releases, commit: str
 ) -> None:

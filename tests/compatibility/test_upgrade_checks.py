@@ -18,8 +18,9 @@ from tests.compatibility import (
     upgrade_checks_27,
     upgrade_checks_28,
     upgrade_checks_29,
+    upgrade_checks_30,
 )
-from tests.compatibility.releases import Releases
+from tests.compatibility.releases import LATEST, Releases
 from tests.compatibility.upgrading import SETTINGS, outdated, upgrade, upgrade_all
 from tests.integration.watching import until_none
 
@@ -46,6 +47,8 @@ async def finish(checks: list) -> None:
         pytest.param("2d91155b", True, upgrade_checks_24, id="2d91155b"),
         pytest.param("caa75d83", True, upgrade_checks_26, id="caa75d83"),
         pytest.param("48456098", True, upgrade_checks_27, id="48456098"),
+        pytest.param("ef639244", True, upgrade_checks_28, id="ef639244"),
+        pytest.param("11b16a28", True, upgrade_checks_29, id="11b16a28"),
     ],
 )
 async def test_data_and_behaviour_survive_an_upgrade_of_all_nodes_at_once(
@@ -63,29 +66,17 @@ async def test_data_and_behaviour_survive_an_upgrade_of_all_nodes_at_once(
         await finish(checks)
 
 
-@pytest.mark.parametrize(
-    ("commit", "version", "package"),
-    [
-        pytest.param(
-            "ef639244", 28, upgrade_checks_28, id="ef639244", marks=pytest.mark.exhaustive
-        ),
-        pytest.param("11b16a28", 29, upgrade_checks_29, id="11b16a28"),
-    ],
-)
-async def test_data_and_behaviour_survive_a_rolling_upgrade(
-    release: Releases, commit: str, version: int, package: ModuleType
-) -> None:
-    old = release(commit).environment
+async def test_data_and_behaviour_survive_a_rolling_upgrade(release: Releases) -> None:
+    old = release(LATEST).environment
     async with (
         LocalCluster(environment=old, settings=SETTINGS, mqtt=True, **LISTENERS) as cluster,
         await connect(cluster.servers) as client,
     ):
         await client.admin.create_topic("load")  # `upgrade` waits for its replicas.
-        checks = checks_of(package, cluster, client)
+        checks = checks_of(upgrade_checks_30, cluster, client)
         for check in checks:
             await anext(check)
         await upgrade(cluster, client, 1)
-        assert (await client.admin.get_cluster()).machine_version == version
         for check in checks:
             await anext(check)
         for node_id in (2, 3):

@@ -55,7 +55,7 @@ async def running_cluster(
     cluster = kind(random, **options)
     host_options = replace(cluster.options.host, **host or {})
     cluster.options = replace(cluster.options, host=host_options, **broker or {})
-    machine_version = old_version or machine_version
+    machine_version = machine_version or old_version
     if isinstance(machine_version, int):
         machine_version = dict.fromkeys(cluster.nodes, machine_version)
     for node_id, version in (machine_version or {}).items():

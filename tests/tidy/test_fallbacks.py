@@ -14,31 +14,10 @@ import pytest
 from cluster import features
 from tests.tidy.source import product_sources, snippet, within
 
-# Each place has the first machine version whose nodes do not need it.
+# Each place has the first machine version whose nodes do not need it, which may be the next one.
 FALLBACKS = {
-    "cluster/admission.py:_is_another_process": 29,
-    "node/api/access/authors.py:author_of": 29,
-    "node/api/topics/group_deletion.py:_attempt": 29,
-    "node/cli/framework/impacts.py:confirm_alteration": 29,
-    "node/cli/framework/impacts.py:show_dry_run": 29,
-    "node/cli/framework/session.py:query_if_supported": 29,
-    "node/cli/nodes/disk_space.py:warn_of_held_space": 29,
-    "node/cli/resources/topics.py:_impact_on_old_node": 29,
-    "node/messaging/policies/impact.py:knows_own_settings": 29,
-    "node/messaging/policies/route_changes.py:_destinations": 29,
-    "node/definitions/plan/sns_subscriptions.py:_completed": 29,
-    "cluster/divergence.py:check_catch_up": 30,
-    "node/api/auth/older_logins.py:OlderNodes": 30,
-    "node/definitions/plan/contents.py:deletion_impact": 30,
-    "node/definitions/plan/kinds.py:_own_risks": 30,
-    "node/cli/framework/impacts.py:confirm_removal": 30,
-    "node/cli/framework/impacts.py:confirm_seeks": 30,
-    "node/cli/messages/read.py:_key_hash": 30,
-    "node/cli/nodes/findings.py:of_cluster": 30,
-    "node/messaging/policies/impact.py:stranded_messages": 30,
-    "node/definitions/preview/ordering.py:has_met_old_node": 30,
-    "node/definitions/preview/ordering.py:schedule_changes": 30,
-    "node/definitions/rabbitmq/fitting.py:_obstacle_to": 30,
+    "node/delivery/dead_letters/redriver.py:selective_step": 31,
+    "node/messaging/policies/impact.py:knows_own_settings": 31,
 }
 
 # These places see the same errors for other reasons, such as a feature that a topic lacks or
@@ -57,8 +36,7 @@ NOT_FALLBACKS = {
     "node/store/metadata/partition_router.py:ask",
 }
 
-# The last of these is a function that suppresses the error for its callers.
-_SIGNS = ("FeatureNotEnabled", "FEATURE_NOT_ENABLED", "UNIMPLEMENTED", "query_if_supported")
+_SIGNS = ("FeatureNotEnabled", "FEATURE_NOT_ENABLED", "UNIMPLEMENTED")
 
 
 def reacting_names(item, owner=None, is_in_function=False):
@@ -105,8 +83,8 @@ def test_a_supported_release_needs_each_fallback():
     assert expired(features.SERVED_VERSION_MIN) == [], "delete these fallbacks"
 
 
-def test_each_fallback_ends_with_a_version_that_exists():
-    assert expired(features.MACHINE_VERSION) == sorted(FALLBACKS)
+def test_each_fallback_ends_with_the_next_version_at_the_latest():
+    assert expired(features.MACHINE_VERSION + 1) == sorted(FALLBACKS)
 
 
 def test_each_reaction_to_a_missing_feature_is_listed():
@@ -131,7 +109,6 @@ def test_each_listed_place_exists():
         ("class C:\n def f(self):\n  with suppress(FeatureNotEnabled): g()", ["f"]),
         ("def f(error): return error.code == 'UNIMPLEMENTED'", ["f"]),
         ("def f(error): return error.code() is StatusCode.UNIMPLEMENTED", ["f"]),
-        ("def f(): return query_if_supported(g)", ["f"]),
         ("_IGNORED = ('NO_LEADER', 'FEATURE_NOT_ENABLED')", ["_IGNORED"]),
         ("def f(): raise FeatureNotEnabled('no')", []),
         ("def f(): return RequestRefused('FEATURE_NOT_ENABLED', 'no')", []),

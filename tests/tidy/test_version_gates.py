@@ -22,13 +22,16 @@ MAY_TEST_OLD_VERSIONS = (
     "node.store.replica.shared_store",
     "node.store.salvage",
 )
-_BOUNDS = ("MACHINE_VERSION_MIN", "SERVED_VERSION_MIN")
+_BOUNDS = ("MACHINE_VERSION_MIN", "MACHINE_VERSION", "SERVED_VERSION_MIN")
 
 
 def old_version_lines(source):
     """Yields the lines that name an old feature, or compare a machine version with a number."""
-    for item in source.nodes_if_it_mentions(r"features\.[A-Z]|cluster\.features|machine_version"):
+    pattern = r"features\.[A-Z]|features as|cluster\.features|machine_version"
+    for item in source.nodes_if_it_mentions(pattern):
         match item:
+            case ast.alias(name="features", asname=str()):  # Another name would hide the gates.
+                yield item.lineno
             case ast.Attribute(value=ast.Name(id="features"), attr=name) if _is_old(name):
                 yield item.lineno
             case ast.ImportFrom(module="cluster.features", names=aliases):
@@ -62,6 +65,7 @@ def test_no_service_tests_for_a_version_that_every_cluster_has():
     [
         ("ensure_cluster_version(features.QUEUES)", True),
         ("from cluster.features import QUEUES", True),
+        ("from cluster import features as versions", True),
         ("machine.machine_version >= 7", True),
         ("machine.machine_version >= features.MACHINE_VERSION", False),
         ("machine.machine_version < features.SERVED_VERSION_MIN", False),

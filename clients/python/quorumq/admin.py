@@ -245,7 +245,7 @@ class Admin(ServiceCalls):
 
         A missing topic is reported in the `error` field of its entry, and raises nothing.
         """
-        request = pb.GetMetadataRequest(topics=topics, accept_growth=True)
+        request = pb.GetMetadataRequest(topics=topics)
         return await self._call(methods.GET_METADATA, request)
 
     # ---------------------------------------------------------------------------- offsets, records

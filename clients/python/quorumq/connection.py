@@ -486,9 +486,7 @@ class Connection:
     ) -> admin_pb2.GetMetadataResponse:
         response = await self.call(
             methods.GET_METADATA,
-            admin_pb2.GetMetadataRequest(
-                topics=topics, accept_growth=True, confirm_partitions=confirm_partitions
-            ),
+            admin_pb2.GetMetadataRequest(topics=topics, confirm_partitions=confirm_partitions),
             timeout_s=timeout_s,
             attempt_s=METADATA_TIMEOUT_S,
         )

@@ -128,7 +128,7 @@ class Mirrors(ServiceCalls):
 
     async def estimate_promotion(self, name: str) -> PolicyImpact | None:
         """Returns what policies, limits and deadlines would remove after a promotion, or None if
-        the mirror has ended or a node runs an older release."""
+        the mirror has ended."""
         request = pb.GetMirrorRequest(name=name, estimate_promotion=True)
         response = await self._call(methods.GET_MIRROR, request)
         return response.impact if response.HasField("impact") else None

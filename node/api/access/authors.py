@@ -17,7 +17,7 @@ from node.v1.schedules_pb2 import ScheduleCreator
 
 def author_of(principal: Principal) -> ScheduleCreator:
     name = "" if principal.method is AuthMethod.NONE else principal.name
-    # OIDC stands for every author that is not a user, because earlier releases know no other.
+    # In the stored form, OIDC stands for every author that is not a user.
     method = AuthMethod.OIDC if principal.method in PROVIDER_METHODS else principal.method
     return ScheduleCreator(name=name, method=method.value, groups=principal.groups)
 

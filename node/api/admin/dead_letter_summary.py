@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from cluster import features
 from node.api.admin.scans import BATCH_COST_BYTES, STEP_S, scan_page
 from node.base.records.batches import records_of
 from node.base.rpc.call import Call, Deadline
@@ -56,7 +55,7 @@ class DeadLetterSummaries:
         topic = await self._access.topic(request.dead_letter_topic, None, deadline)
         topic = await self._router.with_all_partitions(topic)
         if request.kept_by:
-            await require_kept_letters(self._router, self._access, topic, request.kept_by, deadline)
+            await require_kept_letters(self._access, topic, request.kept_by, deadline)
         tally = _Tally()
         answers = await scan_page(
             self._router,
@@ -223,15 +222,9 @@ def _group_of(letter: Letter, partition: int, failure: DeadLetters) -> pb.DeadLe
 
 
 async def require_kept_letters(
-    router: PartitionRouter,
-    access: CatalogAccess,
-    topic: Topic,
-    subscription: str,
-    deadline: Deadline,
+    access: CatalogAccess, topic: Topic, subscription: str, deadline: Deadline
 ) -> None:
-    """Raises RequestRefused unless the `kept_by` of a request names a queue, and every node knows
-    that field."""
-    await router.ensure_cluster_version(features.KEPT_LETTERS)
+    """Raises RequestRefused unless the `kept_by` of a request names a queue."""
     _, row = await access.subscription(topic.name, subscription, None, deadline)
     if row.kind is not SubscriptionKind.QUEUE:
         raise bad_request("kept_by", f"{subscription} is of kind STREAM, not QUEUE")

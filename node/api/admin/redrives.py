@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from cluster import features
 from cluster.controller import commands as c
 from cluster.controller.model import Operation, OperationKind, OperationState
 from node.api.admin.dead_letter_summary import DeadLetterSummaries, require_kept_letters
@@ -28,10 +27,8 @@ from node.base.work.pace import paced
 from node.delivery.dead_letters.selection import (
     SELECTED_RECORDS_MAX,
     encode_arguments,
-    has_other_subscriptions,
     is_move,
     names_records,
-    needs_record_moves,
 )
 from node.delivery.dead_letters.targets import TargetFinder
 from node.delivery.subscriptions.views import SubscriptionViews
@@ -71,13 +68,11 @@ class AdminRedrives:
         else:
             topic = await self.access.topic(request.dead_letter_topic, None, deadline)
         require_writable(self.access.catalog, topic.number)
-        if needs_record_moves(request):
-            _check_record_options(request)
-            await self.router.ensure_cluster_version(features.RECORD_MOVES)
+        _check_record_options(request)
         if request.kept_by:
             if request.subscription:
                 raise bad_request("kept_by", "cannot be combined with subscription")
-            await require_kept_letters(self.router, self.access, topic, request.kept_by, deadline)
+            await require_kept_letters(self.access, topic, request.kept_by, deadline)
         resolved = pb.RedriveRequest()  # the request with full names, as the operation stores it
         resolved.CopyFrom(request)
         resolved.dead_letter_topic = topic.name
@@ -85,7 +80,7 @@ class AdminRedrives:
             shown = parsed(request.consent).resources[topic.topic_id]
             if not (shown.messages or shown.is_incomplete):
                 raise RequestRefused("RECORD_NOT_FOUND", "the preview has found no dead letter")
-            if not shown.is_incomplete:  # The leaders of older releases ignore the offsets.
+            if not shown.is_incomplete:
                 resolved.max_records = min(shown.messages, request.max_records or shown.messages)
         if request.source_topic:
             resolved.source_topic = full_name(request.source_topic)
@@ -178,8 +173,6 @@ class AdminRedrives:
         queue = await self._queue(topic.name, wanted.subscription, deadline)
         if not wanted.moves_backlog:  # The repeat of a move gets the operation that is running.
             self._refuse_concurrent_redrive(topic)
-        if not wanted.dry_run and has_other_subscriptions(self.access.catalog, topic.number):
-            await self.router.ensure_cluster_version(features.CONSENT)
         if wanted.moves_backlog and (wanted.filter or names_records(wanted)):
             return len(wanted.selection.records)
         count = await self._count_unsettled(topic, queue, deadline)

@@ -49,7 +49,7 @@ class Reach(Enum):
     def after(cls, error: Exception) -> Reach:
         if isinstance(error, PeerAbsent):
             return cls.STOPPED
-        # Such a node keeps no copies: it is older, still starting, or has authentication disabled.
+        # Such a node keeps no copies: it is still starting, or has authentication disabled.
         has_no_copies = isinstance(error, PeerError) and error.code == "UNIMPLEMENTED"
         return cls.ANSWERED if has_no_copies else cls.SILENT
 
@@ -201,7 +201,7 @@ def principal_message(principal: Principal) -> pb.LoginPrincipal:
     return pb.LoginPrincipal(**asdict(principal))
 
 
-def principal_in(found: pb.LoginPrincipal | pb.LoginResponse) -> Principal:
+def principal_in(found: pb.LoginPrincipal) -> Principal:
     return Principal(
         found.name,
         AuthMethod(found.method),

@@ -81,23 +81,20 @@ class LoginRenewals:
             login.renewal.due_at_ms = self._wall_ms() + round(exported.recheck_in_s * 1000)
 
     async def renew_if_due(self, login: pb.Login, secret: str) -> None:
-        """Returns when a request should go on with the login as it is stored by then. The secret is
-        empty if an older node has received the request."""
+        """Returns when a request should go on with the login as it is stored by then."""
         if 0 < login.renewal.due_at_ms <= self._wall_ms():
-            if self._is_renewable(login, secret):
+            if self._is_renewable(login):
                 self._begin(copy_of(login), secret)
             elif self._is_overdue(login) and not login.issuer.refresh_token:
                 raise RequestRefused("THROTTLED", "this node cannot check the session's account")
         deadline = Deadline(_WAIT_MS_MAX / 1000)
         await poll_until(lambda: not self._is_awaited(login.digest), _POLL_S, deadline)
 
-    def _is_renewable(self, login: pb.Login, secret: str) -> bool:
+    def _is_renewable(self, login: pb.Login) -> bool:
         if login.issuer.refresh_token:
             return self._sign_on is not None
         accounts = self._accounts
-        if accounts is None or not accounts.has_provider(AuthMethod(login.principal.method)):
-            return False
-        return bool(secret) or not login.sealed_password
+        return accounts is not None and accounts.has_provider(AuthMethod(login.principal.method))
 
     def _is_awaited(self, digest: bytes) -> bool:
         login = self._copies.open.get(digest)

@@ -22,12 +22,10 @@ from node.api.auth.login_copies import (
     reaches_half,
 )
 from node.api.auth.login_renewals import RETRY_MS, LoginRenewals
-from node.api.auth.older_logins import OlderNodes
 from node.api.auth.permissions import PROVIDER_METHODS, AuthMethod, Principal
 from node.base.background.timing import every
 from node.base.rpc.errors import RequestRefused
 from node.base.work.pace import paced
-from node.store.metadata.catalog import TopicCatalog
 from node.v1 import logins_pb2 as pb
 
 if TYPE_CHECKING:
@@ -57,23 +55,15 @@ class LoginStore:
     """Its methods raise RequestRefused: UNAUTHENTICATED if a login has ended, and a retriable
     reason if that is not known now."""
 
-    def __init__(
-        self,
-        cluster: Cluster,
-        catalog: TopicCatalog,
-        authenticator: Authenticator,
-        tasks: TaskGroup,
-    ) -> None:
+    def __init__(self, cluster: Cluster, authenticator: Authenticator, tasks: TaskGroup) -> None:
         self._cluster = cluster
         self._authenticator = authenticator
         self._tasks = tasks
         self._wall_ms = cluster.time.now_ms
         self._copies = LoginCopies(cluster, tasks)
         self._renewals = LoginRenewals(self._copies, authenticator, tasks, self._wall_ms)
-        self._older_nodes = OlderNodes(cluster, catalog, self)
 
     def start(self) -> None:
-        self._older_nodes.start()
         self._tasks.start(self._copies.run(), name="copies of logins")
         self._tasks.start(self._review(), name="logins")
 
@@ -103,55 +93,16 @@ class LoginStore:
         """Refuses a single sign-on that was finished before, at any node. The issuer must refuse a
         used code too, but a replay should not depend on that."""
         digest = _digest(secret)
-        if not self.note_finished(digest):
+        if self._copies.get(digest) is not None:
             raise RequestRefused("UNAUTHENTICATED", "this sign-in is no longer open; start again")
-        await self._copies.publish(self._finished(digest))
-
-    def note_finished(self, digest: bytes) -> bool:
-        """Remembers a sign-in as a login that has ended, and returns whether it was new."""
-        is_new = self._copies.get(digest) is None
-        if is_new:
-            self._copies.keep(self._finished(digest))
-        return is_new
-
-    def _finished(self, digest: bytes) -> pb.Login:
-        return pb.Login(digest=digest, ends_at_ms=self._wall_ms(), end_reason=_UNKNOWN)
+        finished = pb.Login(digest=digest, ends_at_ms=self._wall_ms(), end_reason=_UNKNOWN)
+        await self._copies.publish(finished)
 
     async def find(self, secret: str) -> Principal:
+        if silent := await self._seek(secret):
+            text = f"node {silent[0]}, which may hold the session, does not answer"
+            raise RequestRefused("NO_LEADER", text)
         digest = _digest(secret)
-        if self._copies.get(digest) is None and (node_id := _node_of(secret)) is not None:
-            answer = await self._older_nodes.ask(node_id, pb.LoginRequest(digest=digest))
-            if answer is not None and answer.name:
-                return principal_in(answer)
-            if silent := await self._seek(digest, node_id):
-                text = f"node {silent[0]}, which may hold the session, does not answer"
-                raise RequestRefused("NO_LEADER", text)
-            if answer and answer.renewal == pb.RENEWAL_FAILED and not self._copies.get(digest):
-                raise _not_renewed()
-        return await self.find_by_digest(digest, secret)
-
-    async def end(self, secret: str) -> SignOut:
-        """Ends a login on all nodes that answer. It can be repeated until all have."""
-        digest = _digest(secret)
-        if self._copies.get(digest) is None and (node_id := _node_of(secret)) is not None:
-            silent = await self._seek(digest, node_id)
-            if self._copies.get(digest) is None:
-                request = pb.LoginRequest(digest=digest, end=True)
-                answer = await self._older_nodes.ask(node_id, request)
-                if answer is None or not answer.name:
-                    return SignOut(None, "", [node_id] if answer is None else silent)
-                return SignOut(principal_in(answer), answer.sign_out_url, [])
-        return await self.end_by_digest(digest)
-
-    async def _seek(self, digest: bytes, node_id: int) -> list[int]:
-        """Fetches a login that this node has missed. If it finds none, it returns the nodes whose
-        silence leaves that in doubt: the one that accepted the login, or all others."""
-        reaches = await self._copies.catch_up(until=lambda: self._copies.get(digest))
-        silent = [peer for peer, reach in reaches.items() if reach is Reach.SILENT]
-        is_in_doubt = node_id in silent or Reach.ANSWERED not in reaches.values()
-        return silent if is_in_doubt and self._copies.get(digest) is None else []
-
-    async def find_by_digest(self, digest: bytes, secret: str = "") -> Principal:
         await self._renewals.renew_if_due(self._open(digest), secret)
         login = self._open(digest)
         principal = principal_in(login.principal)
@@ -163,6 +114,18 @@ class LoginStore:
         if self._may_end(login):
             await self._copies.publish(ended(login, why))
         raise _has_ended(why)
+
+    async def _seek(self, secret: str) -> list[int]:
+        """Fetches a login that this node has missed. If it finds none, it returns the nodes whose
+        silence leaves that in doubt: the one that accepted the login, or all others."""
+        digest = _digest(secret)
+        node_id = _node_of(secret)
+        if node_id is None or self._copies.get(digest) is not None:
+            return []
+        reaches = await self._copies.catch_up(until=lambda: self._copies.get(digest))
+        silent = [peer for peer, reach in reaches.items() if reach is Reach.SILENT]
+        is_in_doubt = node_id in silent or Reach.ANSWERED not in reaches.values()
+        return silent if is_in_doubt and self._copies.get(digest) is None else []
 
     def _open(self, digest: bytes) -> pb.Login:
         login = self._copies.get(digest)
@@ -176,10 +139,12 @@ class LoginStore:
         is_own = login.node_id == self._cluster.node_id
         return is_own or login.principal.method not in _METHODS_OF_ONE_NODE
 
-    async def end_by_digest(self, digest: bytes) -> SignOut:
-        login = self._copies.get(digest)
+    async def end(self, secret: str) -> SignOut:
+        """Ends a login on all nodes that answer. It can be repeated until all have."""
+        silent = await self._seek(secret)
+        login = self._copies.get(_digest(secret))
         if login is None:
-            return SignOut(None, "", [])
+            return SignOut(None, "", silent)
         record = ended(login, login.end_reason or _SIGNED_OUT)
         record.sign_out_url = url = login.sign_out_url  # The browser may miss the first answer.
         if url and login.issuer.id_token:

@@ -17,7 +17,6 @@ from dataclasses import dataclass
 
 from google.protobuf.message import Message
 
-from cluster import features
 from node.api.admin.mqtt.requests import qualified
 from node.api.admin.service import AdminService
 from node.api.consent.removals import RemovalPreviews
@@ -34,7 +33,6 @@ from quorumq.v1.mqtt_pb2 import (
     MQTT_DIRECTION_IN,
     DeleteMqttMappingRequest,
     DeleteMqttSessionRequest,
-    DeleteRetainedMessagesRequest,
     SetMqttMappingRequest,
 )
 from quorumq.v1.queues_pb2 import DeclareQueueRequest, DeleteQueueRequest, PurgeQueueRequest
@@ -79,10 +77,6 @@ class ConsentGate:
                 if mapping.direction == MQTT_DIRECTION_IN:
                     deletion = DeleteMqttMappingRequest(mapping=mapping)
                     require_consent(request, await self.removals.of(deletion, context))
-            case DeleteRetainedMessagesRequest(page_token="") if request.consent:
-                if not self._leaders_stop_at_offsets():
-                    impact = await self.removals.of(request, context)
-                    require_covered(request.consent, impact, "this deletion")
 
     async def _check_protected_mapping(
         self, request: DeleteMqttMappingRequest | SetMqttMappingRequest, context: RequestContext
@@ -115,9 +109,5 @@ class ConsentGate:
             counted_ends(request.consent, resource_id)
         # An exclusive queue has no offsets.
         has_offsets = all(resource.end_offsets for resource in present.values())
-        if not (has_offsets and self._leaders_stop_at_offsets()):
+        if not has_offsets:
             require_covered(request.consent, impact, "this purge")
-
-    def _leaders_stop_at_offsets(self) -> bool:
-        """Those of older releases ignore the offsets that a preview has counted."""
-        return self.policies.router.catalog.counters.machine_version >= features.CONSENT

@@ -59,7 +59,6 @@ class RoutingApi:
     ) -> None:
         self.barrier = core.barrier
         self.work = core.work
-        self.time_ms_max = core.time_ms_max
         self.inflight_shares = core.back_pressure.shares
         self._core = core
         self._topology = core.topology

@@ -17,7 +17,6 @@ from functools import partial
 
 from google.protobuf.field_mask_pb2 import FieldMask
 
-from cluster import features
 from node.api.access.admission import Admission
 from node.api.access.queue_rights import forwarding_rights
 from node.api.access.rules import ADMIN_CLUSTER, AUTHENTICATED, require
@@ -142,10 +141,6 @@ class ProvisioningApi:
         """Returns the resource as it is, and the impact if the request asks for it."""
         wanted = request.resource
         rules.check_resource(wanted)
-        if wanted.storage.protected:
-            await self._topics.router.ensure_cluster_version(features.PROTECTION)
-        if has_controls(wanted.delivery):
-            await self._topics.router.ensure_cluster_version(features.DELIVERY_CONTROLS)
         if request.id:
             await self._access.current(Deadline.of(context))
         current = self._find(wanted, context)

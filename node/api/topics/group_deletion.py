@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from dataclasses import asdict
 
 from cluster.api import PeerError
 from node.api.auth.credentials import Origin
-from node.api.auth.login_copies import principal_in
+from node.api.auth.login_copies import principal_in, principal_message
 from node.api.auth.permissions import ANONYMOUS
 from node.api.context import RequestContext
 from node.base.background.timing import RETRY_S
@@ -22,7 +21,6 @@ from node.delivery.kafka_groups.locator import CoordinatorLocator
 from node.delivery.kafka_groups.model import GroupError, GroupRefused
 from node.store.metadata.topics.names import escape
 from node.v1.group_deletion_pb2 import DeleteGroupAsCaller, GroupDeletionOutcome
-from node.v1.logins_pb2 import LoginResponse
 from quorumq.v1 import admin_pb2 as pb
 
 
@@ -32,7 +30,7 @@ async def delete_consumer_group(
     """Waits while the coordinator is elected or loads the group. Raises RequestRefused."""
     forwarded = DeleteGroupAsCaller(name=request.name, host=context.client_host())
     if context.principal is not ANONYMOUS:
-        forwarded.principal.CopyFrom(LoginResponse(**asdict(context.principal)))
+        forwarded.principal.CopyFrom(principal_message(context.principal))
     deadline = Deadline.of(context)
     while (refused := await _attempt(locator, forwarded, deadline)) is not None:
         if refused.reason != "NO_LEADER" or deadline.left_s() < 2 * RETRY_S:
@@ -49,9 +47,6 @@ async def _attempt(
     except GroupRefused as refused:
         return _refusal(request.name, refused)
     except PeerError as error:
-        if error.code == "UNIMPLEMENTED":
-            text = "the group's coordinator runs an older release; upgrade it, or use Kafka's tools"
-            return RequestRefused("FEATURE_NOT_ENABLED", text)
         return RequestRefused("OUTCOME_UNKNOWN", f"the group's coordinator did not answer: {error}")
     return RequestRefused.from_error(outcome.error) if outcome.HasField("error") else None
 

@@ -100,7 +100,7 @@ class FencedTransactionApi:
             deadline = Deadline.of(context)
             command.join.only_verifies = must_exist
             command.join.never_begins = not may_begin
-            command.join.are_inputs = are_inputs and self._coordinators.records_inputs
+            command.join.are_inputs = are_inputs
             for name, partition in partitions:
                 topic = await self._router.topic(context.qualify(name), None, deadline)
                 topic = await self._router.with_partition(topic, partition, deadline)

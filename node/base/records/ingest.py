@@ -21,7 +21,6 @@ import zstandard
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
-from cluster import features as versions
 from node.base.records.chunks import QUICK_BYTES, Chunk, chunks_of, envelope_and_records
 from node.base.records.groups import GROUP_HEADER_BYTES, GROUPED, JMS_PROTOCOL
 from node.base.records.wire_fields import split_field
@@ -81,7 +80,7 @@ PRIORITY_MAX = 9
 ADAPTED_PRIORITY_MAX = 255
 TTL_MS_MAX = 31_536_000_000
 _YEAR_MS = 31_536_000_000
-_ADAPTED_TIME_MS_MAX = 100 * _YEAR_MS
+ADAPTED_TIME_MS_MAX = 100 * _YEAR_MS  # the longest TTL or delay from a protocol adapter
 DELAY_HEADER = "x-delay"
 # When a record is to be delivered: column, feature, greatest value.
 _SCHEDULE = (
@@ -462,7 +461,7 @@ def _schedule_features(
             features |= _required(feature, limits)
             most = ADAPTED_PRIORITY_MAX if is_adapted and name == "priority" else greatest
             if most == _YEAR_MS < max(values) and (is_adapted or _may_name_delays(content)):
-                most = _ADAPTED_TIME_MS_MAX
+                most = ADAPTED_TIME_MS_MAX
             if not 0 <= min(values) <= max(values) <= most:
                 raise _malformed(f"{name} is not within 0 to {most}")
     return features
@@ -471,11 +470,6 @@ def _schedule_features(
 def _may_name_delays(content: wire.MergedRecords) -> bool:
     """Returns whether the records may have passed through a delayed exchange."""
     return bool(content.headers) and DELAY_HEADER.encode() in content.SerializeToString()
-
-
-def adapted_time_ms_max(machine_version: int) -> int:
-    """Returns the longest TTL or delay from a protocol adapter that every leader accepts."""
-    return _ADAPTED_TIME_MS_MAX if machine_version >= versions.LONG_TIMES else _YEAR_MS
 
 
 def decompress(compressed: bytes, uncompressed_bytes: int, bytes_max: int) -> bytes:

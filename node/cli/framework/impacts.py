@@ -13,23 +13,10 @@ from node.base.impact_text import ALREADY_ACCEPTED, described_loss
 from node.base.rpc.provisioning_methods import PREVIEW_CALLS
 from node.cli.framework import failures, option
 from node.cli.framework.output import Output, as_dict, shown, shown_name
-from node.cli.framework.session import (
-    confirm,
-    current_output,
-    options,
-    query_if_supported,
-    run,
-    yes_option,
-)
+from node.cli.framework.session import confirm, current_output, options, run, yes_option
 from node.v1.provisioning_pb2 import PlannedCall, PreviewCallsRequest
 from quorumq import Client, QuorumqError, methods
-from quorumq.errors import (
-    ConnectionLost,
-    FeatureNotEnabled,
-    InternalError,
-    RequestTimeout,
-    Unavailable,
-)
+from quorumq.errors import ConnectionLost, InternalError, RequestTimeout, Unavailable
 from quorumq.v1 import policies_pb2 as pb
 from quorumq.v1.admin_pb2 import AlterSubscriptionRequest, SeekRequest
 
@@ -92,11 +79,8 @@ async def impact_of_alteration(
 
 
 def show_dry_run(estimate: Estimator) -> None:
-    """Prints what an alteration would delete. Fails if the node is too old to tell."""
-    impact = query_if_supported(estimate)
-    if impact is None:
-        text = "--dry-run needs nodes of a newer release, as may the change. Nothing was changed"
-        raise failures.CommandFailed("FEATURE_NOT_ENABLED", text)
+    """Prints what an alteration would delete."""
+    impact = run(estimate)
     output = current_output()
     if output.form != "table":
         output.one({"dry_run": True, "impact": as_dict(impact)})
@@ -116,17 +100,10 @@ class Permit(TypedDict, total=False):
     consent: bytes
 
 
-def confirm_alteration(yes: bool, *estimates: Estimator) -> Permit:
-    """Says what an alteration deletes, and asks for consent to that. It uses the first estimate
-    that the node supports, if any. Raises click.Abort or click.UsageError."""
-
-    async def estimated(client: Client) -> pb.PolicyImpact:
-        for estimate in estimates:
-            with suppress(FeatureNotEnabled):
-                return await _unless_unknown(estimate, client)
-        return pb.PolicyImpact()
-
-    impact = run(estimated)
+def confirm_alteration(yes: bool, estimate: Estimator) -> Permit:
+    """Says what an alteration deletes, and asks for consent to that. Raises click.Abort or
+    click.UsageError."""
+    impact = run(partial(_unless_unknown, estimate))
     if not impact.may_delete_data and ALREADY_ACCEPTED in impact.warnings:
         failures.warn(ALREADY_ACCEPTED)
     return _confirm_losses(yes, [impact], "this change")[0]
@@ -140,7 +117,7 @@ def confirm_seeks(yes: bool, seeks: Sequence[SeekRequest]) -> None:
         if all(start.HasField("earliest") for start in starts):
             return pb.PolicyImpact()
         estimate = partial(impact_of_removal, request=pb.PreviewRemovalRequest(seek=seek))
-        return await _unless_unknown(estimate, client, FeatureNotEnabled)
+        return await _unless_unknown(estimate, client)
 
     async def estimated(client: Client) -> list[pb.PolicyImpact]:
         return [await impact_of(client, seek) for seek in seeks]
@@ -194,7 +171,7 @@ def confirm_removal(yes: bool, doing: str, question: str, **removal: Any) -> byt
         return b""
     estimate = partial(impact_of_removal, request=pb.PreviewRemovalRequest(**removal))
     with preparing_question(yes, doing):
-        impact = run(lambda client: _unless_unknown(estimate, client, FeatureNotEnabled))
+        impact = run(partial(_unless_unknown, estimate))
     for text in impact.warnings:
         failures.warn(shown(text))
     loss = described_loss(impact) if impact.may_delete_data else "deletes no messages"
@@ -231,14 +208,11 @@ async def impact_of_removal(client: Client, request: pb.PreviewRemovalRequest) -
     return (await client.policies._call(methods.PREVIEW_REMOVAL, request)).impact
 
 
-async def _unless_unknown(
-    estimate: Estimator, client: Client, *more_errors: type[QuorumqError]
-) -> pb.PolicyImpact:
+async def _unless_unknown(estimate: Estimator, client: Client) -> pb.PolicyImpact:
     """Turns a failed estimate into a possible loss. The change needs less, and may succeed."""
-    errors: tuple[type[QuorumqError], ...] = (*_NO_ESTIMATE, *more_errors)
     try:
         return await estimate(client)
-    except errors as error:
+    except _NO_ESTIMATE as error:
         warning = f"what this change deletes is unknown: {error.message}"
         return pb.PolicyImpact(may_delete_data=True, warnings=[warning])
 

@@ -6,7 +6,7 @@ import asyncio
 import signal
 import sys
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -18,7 +18,7 @@ from node.cli.framework.global_options import GlobalOptions
 from node.cli.framework.output import Output, shown_name
 from node.cli.framework.target import ClusterTarget, resolve, with_flags
 from quorumq import Client
-from quorumq.errors import ACCESS_ERRORS, FeatureNotEnabled, QuorumqError, TlsMismatch, Unavailable
+from quorumq.errors import ACCESS_ERRORS, QuorumqError, TlsMismatch, Unavailable
 from quorumq.loop_thread import report_error
 
 _CONNECT_TIMEOUT_S = 10.0
@@ -93,17 +93,6 @@ def run[T](
 def change[T](work: Callable[[Client], Awaitable[T]]) -> T:
     """Runs work that modifies the cluster."""
     return run(work, changes=True)
-
-
-def query_if_supported[T](query: Callable[[Client], Awaitable[T]]) -> T | None:
-    """Returns None if the node is of a release that lacks the call."""
-
-    async def work(client: Client) -> T | None:
-        with suppress(FeatureNotEnabled):
-            return await query(client)
-        return None
-
-    return run(work)
 
 
 @contextmanager

@@ -16,9 +16,7 @@ async def with_chosen_hash(
 
     `source` is the hash of the topic from which records are copied.
     """
-    request = pb.GetMetadataRequest(
-        topics=[topic], accept_growth=True, choose_key_hash=True, source_key_hash=source
-    )
+    request = pb.GetMetadataRequest(topics=[topic], choose_key_hash=True, source_key_hash=source)
     (metadata,) = (await client.admin._call(methods.GET_METADATA, request)).topics
     if metadata.HasField("error"):
         raise from_message(metadata.error)

@@ -225,7 +225,7 @@ class Printer(ItemPrinter[Record | ConsumedRecord]):
         """Looks up the topic's hash before the first key is printed, because a copy needs it."""
         if self._is_json and not self._key_hash and any(one.key is not None for one in records):
             metadata = await with_chosen_hash(client, records[0].topic)
-            self._key_hash = metadata.key_hash or KEY_HASH_QUORUMQ  # Older nodes report none.
+            self._key_hash = metadata.key_hash
 
     def _json_line(self, record: Record | ConsumedRecord) -> bytes:
         fields = record_dict(record)

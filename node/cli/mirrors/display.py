@@ -92,7 +92,7 @@ def show_plan(response: pb.CreateMirrorResponse, output: Output) -> None:
 
 def show_estimate(impact: PolicyImpact | None, output: Output, *, is_forced: bool) -> None:
     if impact is None:
-        text = "there is no estimate, because the mirror has ended or a node runs an older release"
+        text = "there is no estimate, because the mirror has ended"
         raise failures.CommandFailed("OPERATION_CONFLICT", text)
     if output.form != "table":
         output.one({"dry_run": True, "impact": as_dict(impact)})

@@ -189,7 +189,7 @@ def health(strict: bool, production: bool) -> int:
     problems = problems_of(cluster)
     seen_by = cluster.controller.node_id or cluster.answering_node_id
     warnings = warnings_of(cluster) + of_space + findings.lines(of_resources, WARNING)
-    notices = findings.lines(findings.of_cluster(cluster) + of_resources, NOTICE)
+    notices = findings.lines([*cluster.problems, *of_resources], NOTICE)
     if production:
         warnings += production_warnings(cluster)
     fails_on_warnings = (strict or production) and bool(warnings)
@@ -287,12 +287,12 @@ async def _seen_through(target: ClusterTarget, endpoint: str) -> pb.GetClusterRe
 
 def problems_of(cluster: pb.GetClusterResponse) -> list[str]:
     """Returns one line for each reason why the cluster is unhealthy."""
-    return findings.lines(findings.of_cluster(cluster), CRITICAL)
+    return findings.lines(cluster.problems, CRITICAL)
 
 
 def warnings_of(cluster: pb.GetClusterResponse) -> list[str]:
     """Returns the risks of a cluster that may be working as configured, one line each."""
-    return findings.lines(findings.of_cluster(cluster), WARNING)
+    return findings.lines(cluster.problems, WARNING)
 
 
 def _node_row(node: pb.NodeInfo) -> list[str]:

@@ -66,8 +66,8 @@ async def warn_of_held_space(
 ) -> None:
     """Follows the purge of a queue or subscription, whose response has the warnings `told`.
 
-    A response has none if the disks are only about to be full, or if the node is of a release
-    before 0.8. The topic is then examined from here.
+    A response has none if the disks are only about to be full. The topic is then examined from
+    here.
     """
     _warn(told)
     with suppress(QuorumqError, TimeoutError):  # The purge itself has succeeded.

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable
 
-from node.api.admin.problems.cluster import cluster_problems
 from node.api.admin.problems.model import NOTICE, WARNING, problem
 from node.cli.framework.output import shown_name
 from quorumq import Client, QuorumqError
@@ -13,12 +12,6 @@ from quorumq.v1 import admin_pb2 as pb
 
 _PER_KIND_MAX = 10
 _MIRRORS_TIMEOUT_MS = 5_000
-
-
-def of_cluster(cluster: pb.GetClusterResponse) -> list[pb.Problem]:
-    """Each step of a rolling upgrade depends on this check, and a node of an earlier release
-    reports only facts. The nodes' rules are then applied here."""
-    return list(cluster.problems) or cluster_problems(cluster)
 
 
 async def of_resources(client: Client) -> list[pb.Problem]:

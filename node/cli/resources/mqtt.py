@@ -21,9 +21,6 @@ from node.cli.framework.listings import limit_option, limited
 from node.cli.framework.namespaces import listed_namespace_option, namespace_option
 from node.cli.framework.output import as_dict
 from node.cli.framework.session import change, current_output, options, run, yes_option
-from node.definitions.plan.contents import contents
-from node.messaging.mqtt.mappings.names import SUBSCRIPTION as MAPPING_SUBSCRIPTION
-from node.v1.provisioning_pb2 import Resource
 from quorumq import Client, methods
 from quorumq.mqtt import MQTT_DIRECTIONS
 from quorumq.v1 import mqtt_pb2 as pb
@@ -224,10 +221,6 @@ def list_mappings(namespace: str | None) -> None:
 
 def _confirm_unsent(topic_filter: str, given: dict[str, Any], *, yes: bool) -> Permit:
     """Asks before a mapping stops sending to clients, if records still wait for that."""
-    topic = given["topic"] or ""
-    if topic and "/" not in topic:
-        topic = f"{given['namespace'] or 'default'}/{topic}"
-    namespace = topic.partition("/")[0] or given["namespace"] or "default"
 
     async def estimate(client: Client) -> PolicyImpact:
         target = {name: given[name] for name in ("namespace", "topic", "exchange")}
@@ -235,17 +228,7 @@ def _confirm_unsent(topic_filter: str, given: dict[str, Any], *, yes: bool) -> P
         request = PreviewRemovalRequest(delete_mqtt_mapping={"mapping": mapping})
         return await impact_of_removal(client, request)
 
-    async def estimate_on_older_node(client: Client) -> PolicyImpact:
-        mappings = await client.mqtt.list_mappings(namespace=namespace)
-        outboxes = [
-            Resource(topic=one.outbound_topic, subscription=MAPPING_SUBSCRIPTION)
-            for one in mappings
-            if one.outbound_topic and one.topic_filter == topic_filter
-            if (one.topic, one.exchange) == (topic, given["exchange"] or "")
-        ]
-        return await contents(client, *outboxes)
-
-    return confirm_alteration(yes, estimate, estimate_on_older_node)
+    return confirm_alteration(yes, estimate)
 
 
 def _check_target(given: dict[str, Any]) -> None:

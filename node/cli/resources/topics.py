@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from copy import deepcopy
 from functools import partial
 from typing import Any
 
@@ -20,7 +19,6 @@ from node.cli.framework.impacts import (
     confirm_alteration,
     confirm_removal,
     impact_of_alteration,
-    impact_of_call,
     preparing_question,
     report_removal,
     show_dry_run,
@@ -34,11 +32,10 @@ from node.cli.nodes.disk_space import warn_of_obstacles
 from node.cli.resources.effective_settings import EffectiveSettings, describe_with_settings
 from node.cli.resources.list_figures import BACKLOG_COLUMN, SIZE_COLUMN, ListFigures, sort_option
 from node.store.metadata.topics.model import SHARED_TOPIC, is_short_name
-from node.v1.provisioning_pb2 import PlannedCall, Resource
 from quorumq import Client, methods
 from quorumq.offsets import Start
 from quorumq.v1 import admin_pb2 as pb
-from quorumq.v1.policies_pb2 import PolicyImpact, PreviewAlterationRequest
+from quorumq.v1.policies_pb2 import PreviewAlterationRequest
 from quorumq.v1.queues_pb2 import ListOrder
 
 _LIST_COLUMNS = (
@@ -279,7 +276,7 @@ def alter(
     if dry_run:
         show_dry_run(estimate)
         return
-    permit = confirm_alteration(yes, estimate, partial(_impact_on_old_node, request=request))
+    permit = confirm_alteration(yes, estimate)
     request.MergeFrom(pb.AlterTopicRequest(**permit))
 
     async def work(client: Client) -> pb.AlterTopicResponse:
@@ -295,15 +292,6 @@ def alter(
     _show_changed(shown, effective, (*wanted, *reset))
     _warn_about_compaction(altered.topic.config, wanted)
     effective.warn_if_overridden(wanted)
-
-
-async def _impact_on_old_node(client: Client, request: pb.AlterTopicRequest) -> PolicyImpact:
-    """Asks as a definitions file does. A node before 0.8 counts only what retention removes."""
-    trial = deepcopy(request)
-    trial.validate_only = True
-    topic = (await client.admin._call(methods.ALTER_TOPIC, trial)).topic
-    resource = Resource(topic=topic.name, storage=topic.config)
-    return await impact_of_call(client, PlannedCall(put_resource={"resource": resource}))
 
 
 def _warn_about_compaction(config: pb.TopicConfig, changed: dict[str, Any]) -> None:

@@ -8,7 +8,6 @@ from node.base.impact_text import add_up
 from node.store.metadata.topics.model import namespace_of
 from node.v1.provisioning_pb2 import Resource
 from quorumq import Client, methods
-from quorumq.errors import FeatureNotEnabled
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.policies_pb2 import PolicyImpact, PreviewRemovalRequest, ResourceImpact
 from quorumq.v1.queues_pb2 import DeleteQueueRequest
@@ -25,13 +24,8 @@ async def contents(client: Client, *resources: Resource) -> PolicyImpact:
 
 async def deletion_impact(client: Client, value: Resource, **removal: Any) -> PolicyImpact:
     """Returns the contents of a resource with the consent for its deletion, which is given as a
-    field of PreviewRemovalRequest. A node of an older release offers none."""
-    try:
-        response = await client.admin._call(
-            methods.PREVIEW_REMOVAL, PreviewRemovalRequest(**removal)
-        )
-    except FeatureNotEnabled:
-        return await contents(client, value)
+    field of PreviewRemovalRequest."""
+    response = await client.admin._call(methods.PREVIEW_REMOVAL, PreviewRemovalRequest(**removal))
     previewed = response.impact
     # This count has the sizes, and the history in the topic that a queue takes along.
     impact = await contents(client, value)

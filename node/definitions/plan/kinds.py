@@ -14,7 +14,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from node.api.provisioning import rules
-from node.base.impact_text import described_loss
 from node.base.rpc.provisioning_methods import PUT_RESOURCE
 from node.definitions.parse import sections as s
 from node.definitions.parse.resource_forms import with_stored_spelling, write_queue
@@ -40,8 +39,6 @@ from quorumq.v1.policies_pb2 import Policy
 from quorumq.v1.schedules_pb2 import CancelScheduleRequest
 from quorumq.v1.schedules_pb2 import CreateScheduleRequest as Schedule
 from quorumq.v1.security_pb2 import Quota, SetQuotaRequest
-
-_FILTERS = ("subject_filter", "filter", "selector")
 
 
 @dataclass(eq=False)
@@ -69,25 +66,13 @@ class ResourceKind(Kind[Resource]):
         request = PutResourceRequest(resource=wanted, id=current.id if current else "")
         run = partial(self.client.admin._call, PUT_RESOURCE, request)
         shown = _with_kept_settings(current, wanted) if current else wanted
-        check = partial(self._estimate_loss, current, request)
+        check = partial(self._estimate_loss, request)
         return put(current, shown, run, check, requests=[request])
 
-    async def _estimate_loss(
-        self, current: Resource | None, request: PutResourceRequest
-    ) -> Loss | None:
+    async def _estimate_loss(self, request: PutResourceRequest) -> Loss | None:
         """Has the node validate a change, and returns which messages it may delete."""
-        trial = PutResourceRequest(
-            resource=request.resource, id=request.id, validate_only=True, counts_own_settings=True
-        )
-        impact = (await self.client.admin._call(PUT_RESOURCE, trial)).impact
-        if current is None or impact.consent:
-            return loss_of(impact)
-        # The node belongs to an older release, whose previews of several calls miss some losses.
-        risks = _own_risks(current, request.resource)
-        if risks and (held := await contents(self.client, current)).may_delete_data:
-            count = f"{held.deleted_messages:,}"
-            return Loss(f"may delete some of its {count} messages, because of {risks[0]}")
-        return Loss(described_loss(impact)) if impact.may_delete_data else None
+        trial = PutResourceRequest(resource=request.resource, id=request.id, validate_only=True)
+        return loss_of((await self.client.admin._call(PUT_RESOURCE, trial)).impact)
 
     def removal(self, value: Resource) -> Change:
         request = deletion_of(value)
@@ -138,24 +123,6 @@ def _with_kept_settings(current: Resource, wanted: Resource) -> Resource:
         if field.name not in changed:
             setattr(result.storage, field.name, value)
     return result
-
-
-def _own_risks(current: Resource, wanted: Resource) -> list[str]:
-    """Returns the changed settings that can delete messages, but that no policy has."""
-    storage = wanted.storage
-    # For each setting, whether a change to its wanted value can delete messages.
-    is_risky = {
-        "compaction": storage.compaction,
-        "compaction_lag_ms": storage.compaction,
-        "tombstone_retention_ms": storage.compaction,
-        "partitions": storage.compaction,
-        "retention_consumed": storage.retention_consumed,
-        "retention_keeps_backlog": not storage.retention_keeps_backlog,
-        "dead_letter_topic": not wanted.delivery.dead_letter_topic,
-        **{name: bool(getattr(wanted.delivery, name)) for name in _FILTERS},
-    }
-    changed = rules.storage_changes(current, wanted) + rules.delivery_changes(current, wanted)
-    return [name for name in changed if is_risky.get(name)]
 
 
 class NativePolicyKind(PolicyKind):

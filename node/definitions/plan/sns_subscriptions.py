@@ -25,8 +25,6 @@ class SnsSubscriptionKind(Kind[Binding]):
     def __init__(self, routing: Routing) -> None:
         self._routing = routing
         self._bindings = BindingKind(routing)
-        # What `create_all` binds for each subscription. Older nodes would not complete it.
-        self._completed: dict[Hashable, list[Binding]] = {}
         self._redrives: set[Hashable] | None = None  # the keys of the cluster's redrive bindings
 
     def key(self, value: Binding) -> Hashable:
@@ -48,7 +46,6 @@ class SnsSubscriptionKind(Kind[Binding]):
         is_same = current is not None and arguments_of(current) == arguments_of(subscription)
         if is_same and all([await self._has_redrive(one) for one in redrives]):
             return None
-        self._completed[self.key(wanted)] = bindings
         requests = [BindRequest(namespace=one.namespace, bindings=[one]) for one in bindings]
         return put(current, subscription, partial(self.create_all, [wanted]), requests=requests)
 
@@ -60,8 +57,7 @@ class SnsSubscriptionKind(Kind[Binding]):
         return self._bindings.key(redrive) in self._redrives
 
     async def create_all(self, values: Sequence[Binding]) -> None:
-        bindings = [binding for one in values for binding in self._completed[self.key(one)]]
-        await self._bindings.create_all(bindings)
+        await self._bindings.create_all(values)
 
     def removal(self, value: Binding) -> Change:
         return self._bindings.removal(value)

@@ -31,7 +31,6 @@ from node.v1.provisioning_pb2 import (
     PreviewCallsResponse,
     PreviewedResource,
 )
-from quorumq.errors import FeatureNotEnabled
 from quorumq.routing import Routing
 from quorumq.v1.policies_pb2 import PolicyImpact, ResourceImpact
 
@@ -83,17 +82,14 @@ async def preview(routing: Routing, calls: Iterable[PlannedCall]) -> PreviewCall
 
 async def schedule_changes(routing: Routing, trial: Planner) -> None:
     """Gives a finished dry run its schedule, and replaces the losses that it has found one change
-    at a time. Those stay if the node is too old, or the changes are too many for a request."""
+    at a time. Those stay if the changes are too many for a request."""
     steps = await _steps_of(trial)
     calls = [call for step in steps for call in step.calls]
     trial.schedule = _fixed_schedule(steps)
     if len(calls) > PREVIEWED_CALLS_MAX or sum(call.ByteSize() for call in calls) > BYTES_LIMIT:
         return
     search = _Search(routing, steps)
-    try:
-        await search.run()
-    except FeatureNotEnabled:
-        return
+    await search.run()
     replaced = {item for step in steps if step.stage is not _Stage.REMOVAL for item in step.items}
     announced = {item for item, _ in search.losses}
     others = [
@@ -101,7 +97,6 @@ async def schedule_changes(routing: Routing, trial: Planner) -> None:
         for item, loss in trial.losses
         if item not in replaced
         or not loss.impact
-        or (search.has_met_old_node and item not in announced)
         # The search announces these resources only once, but each change puts them at risk.
         or (loss.impact.unexamined_resources and item not in announced)
     ]
@@ -120,7 +115,6 @@ class _Search:
         self.losses: list[tuple[Item, Loss]] = []
         # For each change of settings that has a part in a loss, the preview of the state after it.
         self.shown: dict[Item, PolicyImpact] = {}
-        self.has_met_old_node = False  # whose previews ignore settings such as compaction
         self._routing = routing
         self._steps = steps
         self._taken: tuple[_Step, ...] = ()
@@ -164,7 +158,6 @@ class _Search:
         if series not in self._previews:
             calls = (call for step in series for call in step.calls)
             self._previews[series] = await preview(self._routing, calls)
-            self.has_met_old_node |= not self._previews[series].impact.consent
         return self._previews[series]
 
     async def _is_harmless(self, step: _Step, final: PreviewCallsResponse) -> bool:

@@ -91,8 +91,6 @@ async def _obstacle_to(exported: ExportedPolicy, client: Client) -> str:
         return f"the pattern of {exported.item.name} {exported.pattern_fault}"
     try:
         await client.policies.put_policy(exported.policy, validate_only=True)
-    except errors.FeatureNotEnabled:
-        return "a node runs an older version"
     except (errors.QuotaReached, errors.PermissionDenied) as error:
         return str(error)
     except REFUSALS:

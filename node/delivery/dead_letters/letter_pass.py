@@ -24,7 +24,6 @@ import logging
 from collections.abc import Awaitable, Iterable
 from itertools import takewhile
 
-from cluster import features
 from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.interfaces import CorruptEntry, CorruptRow
 from node.base.counters import NodeCounters
@@ -103,7 +102,6 @@ class LetterPass:
         end = self._letters.next_number
         while self.next_number < end and not (self.has_ended or self._leader.has_ended):
             try:
-                await self._activate_keeping()
                 if (step := self._choose_step()) is not None:
                     await step
             except (RaftRefused, ProposalLost, ProposalOutcomeUnknown) as error:
@@ -118,11 +116,6 @@ class LetterPass:
                 self._end("they are being repaired", error)
             except RequestRefused as refused:
                 self._end(wait_reason(refused), refused)
-
-    async def _activate_keeping(self) -> None:
-        """Raises the partition's machine version, which a shared group does only on demand."""
-        if self._catalog.counters.machine_version >= features.KEPT_LETTERS:
-            await self._router.ensure_machine_version(self._leader.local, features.KEPT_LETTERS)
 
     # --- steps -----------------------------------------------------------------------------------
 

@@ -14,7 +14,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from cluster import features
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.coalescer import Coalescer, batch_length
 from node.base.rpc.errors import RequestRefused
@@ -131,9 +130,7 @@ class MemoryLetters:
         if append.origin and settings.admits_excess_letters and not is_bounded:
             return True  # As in RabbitMQ.
         is_kept = source is not None and not source.drops_dead_letters
-        will_repeat = is_bounded or (
-            is_kept and self.router.catalog.counters.machine_version >= features.KEPT_LETTERS
-        )
+        will_repeat = is_bounded or is_kept
         rules = settings.rules
         assert rules is not None
         dead_letters_refused = rules.overflow == queues_pb2.QUEUE_OVERFLOW_REJECT_PUBLISH_DLX

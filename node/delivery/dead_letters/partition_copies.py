@@ -15,7 +15,6 @@ from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from cluster import features
 from node.base.records.batches import batch_of
 from node.base.records.groups import named_group
 from node.base.rpc.call import HOLD_S, Deadline
@@ -180,8 +179,6 @@ class PartitionCopies:
     ) -> dict[_Part, _Share]:
         """Returns what each partition has yet to get."""
         shares = {}
-        # Only the partition that has a letter ignores its repeat, so all leaders must agree on it.
-        by_group = self.router.catalog.counters.machine_version >= features.GROUPED_LETTERS
         for key, destination in plan.destinations.items():
             topic = destination.topic
             bits = transit.unanswered(key, destination.bits)
@@ -195,7 +192,7 @@ class PartitionCopies:
             _note_stored(plan, transit, key, stored)
             host_id = 0 if key.addressee else self._reachable_host(topic)
             bits_by_partition = _split_by_partition(
-                topic, plan.letters, bits & ~stored, origin.partition, by_group=by_group
+                topic, plan.letters, bits & ~stored, origin.partition
             )
             for number, partition_bits in bits_by_partition.items():
                 target = TargetPartition(
@@ -265,14 +262,12 @@ def _note_stored(plan: RoutePlan, transit: Transit, key: DestinationKey, bits: i
 
 
 def _split_by_partition(
-    topic: Topic,
-    letters: Mapping[int, RoutedLetter],
-    bits: int,
-    source_partition: int,
-    *,
-    by_group: bool,
+    topic: Topic, letters: Mapping[int, RoutedLetter], bits: int, source_partition: int
 ) -> dict[int, int]:
-    """Assigns each letter by its key or group. The others stay together, and so in order."""
+    """Assigns each letter by its key or group. The others stay together, and so in order.
+
+    Only the partition that has a letter ignores its repeat, so all leaders must agree on this.
+    """
     if bits and topic.partitions == 1:
         return {0: bits}
     shares: dict[int, int] = {}
@@ -281,7 +276,7 @@ def _split_by_partition(
         partition = source_partition % topic.partitions
         if record.HasField("key"):
             partition = partition_of_key(topic, record.key)
-        elif by_group and (group := named_group(record)) is not None:
+        elif (group := named_group(record)) is not None:
             partition = partition_of_key(topic, group)
         shares[partition] = shares.get(partition, 0) | 1 << letter_index
     return shares

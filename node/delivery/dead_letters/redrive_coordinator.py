@@ -186,8 +186,7 @@ class RedriveCoordinator:
         position = 0
         failures = 0
         is_done = False
-        redriver = self.redriver
-        step = redriver.selective_step if wanted.HasField("selection") else redriver.step
+        step = self.redriver.step
         while not is_done and (partition_max > progress.in_partition or not wanted.max_records):
             if not self._is_mine(operation, topic):
                 return False

@@ -18,7 +18,6 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from cluster import features
 from node.base.records.batches import records_of
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
@@ -115,7 +114,7 @@ class Source(ABC):
         """
 
     @abstractmethod
-    async def removed_from(self) -> RemovedFrom | RequestRefused:
+    def removed_from(self) -> RemovedFrom | RequestRefused:
         """Returns what the planned records leave, or why none of them can."""
 
     def _is_full(self, plan: StepPlan, bytes_max: int) -> bool:
@@ -135,10 +134,9 @@ class Source(ABC):
             position = live_offset(min(listed[at], self._end))
         return position
 
-    async def _named_queue(self) -> RemovedFrom | RequestRefused:
+    def _named_queue(self) -> RemovedFrom | RequestRefused:
         """Has the records leave the backlog of the request's queue, and stay in the topic."""
         local = self._local
-        await self._router.ensure_machine_version(local, features.CONSENT)
         row = self._catalog.subscription_by_name(local.topic, self._wanted.subscription)
         queue = row and local.store.machine.queues.get(row.subscription_id)
         if not queue:
@@ -188,9 +186,9 @@ class _TopicLetters(Source):
             position = self._next_candidate(position)
         return position
 
-    async def removed_from(self) -> RemovedFrom | RequestRefused:
+    def removed_from(self) -> RemovedFrom | RequestRefused:
         if self._wanted.subscription and has_other_subscriptions(self._catalog, self._local.topic):
-            return await self._named_queue()  # The others still need the records.
+            return self._named_queue()  # The others still need the records.
         return RemovedFrom()
 
 
@@ -226,7 +224,7 @@ class _KeptLetters(Source):
             await pause_if_due()
         return self._end
 
-    async def removed_from(self) -> RemovedFrom | RequestRefused:
+    def removed_from(self) -> RemovedFrom | RequestRefused:
         return GONE if self._kept is None else RemovedFrom(self._kept.queue.subscription_id)
 
 
@@ -270,8 +268,8 @@ class _QueueBacklog(Source):
             await pause_if_due()
         return after_page
 
-    async def removed_from(self) -> RemovedFrom | RequestRefused:
-        return await self._named_queue()
+    def removed_from(self) -> RemovedFrom | RequestRefused:
+        return self._named_queue()
 
 
 def _pending_records(

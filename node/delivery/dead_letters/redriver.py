@@ -32,7 +32,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from weakref import WeakValueDictionary
 
-from cluster import features
 from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.interfaces import CorruptEntry, CorruptRow
 from cluster.tasks import TaskGroup
@@ -97,10 +96,8 @@ class Redriver:
         offer = self.router.offer
         self._receiver = RedriveReceiver(self.router, self.disk)
         self._locks: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()  # by group
-        # A leader that predates selections lacks the second name, so the operation waits and
-        # reports why.
         self.step = offer("redrive.step", self._step_here, changes=True)
-        self.selective_step = offer("redrive.selective_step", self._step_here, changes=True)
+        offer("redrive.selective_step", self._step_here, changes=True)  # Release 0.9.0 calls it.
         self.tasks.start(self._watch(), name="redrives")
 
     def _lock(self, local: LocalReplica) -> asyncio.Lock:
@@ -130,8 +127,6 @@ class Redriver:
             if wanted.dry_run:
                 state.count = plan.count
             else:
-                if wanted.moves_backlog or plan.replacement:
-                    await self.router.ensure_machine_version(local, features.RECORD_MOVES)
                 state = await self._carry_out(local, request.operation, source, plan) or state
         return pb.RedriveStepResponse(
             next_offset=next_offset,
@@ -153,7 +148,7 @@ class Redriver:
         """Returns the operation's progress, or None if no transfer was needed or possible."""
         if not plan.offsets:
             return None
-        removed_from = await source.removed_from()
+        removed_from = source.removed_from()
         if isinstance(removed_from, RequestRefused):
             plan.add_stuck(plan.count, removed_from)
             return None

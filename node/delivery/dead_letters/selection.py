@@ -1,4 +1,4 @@
-"""Stores the arguments of a redrive so that no node can ignore its selection."""
+"""Stores and interprets the arguments of a redrive."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from quorumq.v1 import admin_pb2 as pb
 
 SELECTED_RECORDS_MAX = 1_000
 
-# A node that predates selections or `kept_by` skips the unknown field. No topic name starts with
-# this character, so such a node matches no dead letter instead of all of them.
+# The stored form has this prefix, with which no topic name starts, if the request has a selection
+# or `kept_by`. The catalog recognizes a repeated request by its bytes, so all nodes must write it.
 _GUARD = "?"
 
 
@@ -50,13 +50,6 @@ def takes_any_record(request: pb.RedriveRequest, catalog: TopicCatalog, topic: i
 def names_records(request: pb.RedriveRequest) -> bool:
     """Returns whether the request is for particular records, so that finding none is a failure."""
     return bool(request.selection.records or request.dedup_ids) or request.HasField("key")
-
-
-def needs_record_moves(request: pb.RedriveRequest) -> bool:
-    """Returns whether a node from before features.RECORD_MOVES would misread the request."""
-    return bool(
-        request.moves_backlog or request.filter or request.dedup_ids or request.HasField("value")
-    )
 
 
 def only_queue_of(request: pb.RedriveRequest) -> str:

@@ -198,7 +198,7 @@ class ReplicatedSource:
         else:
             shared.settle(receipts, disposition, reason, headers)
         if disposition in (Disposition.REQUEUE, Disposition.RETURN):
-            may_await = self._rotation and not self.is_private and shared.has_current_leaders
+            may_await = self._rotation and not self.is_private
             if shared.paused or not may_await:
                 self.window.make_way_for_requeues(shared)
         elif self._rotation:
@@ -303,7 +303,7 @@ class ReplicatedSource:
         return BufferCount(shared.consumer.session_id, last_lease_id, records, shared.given_back)
 
     def _can_count(self, shared: SharedSession) -> bool:
-        if not (self.window.ahead.records and shared.has_current_leaders):
+        if not self.window.ahead.records:
             return False
         if shared.session.partitions != [0]:
             return False

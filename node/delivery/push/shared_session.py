@@ -19,7 +19,6 @@ from dataclasses import dataclass
 from functools import partial
 from operator import attrgetter
 
-from cluster import features
 from cluster.buffers import Buffer
 from cluster.pump import Wait
 from cluster.tasks import TaskGroup
@@ -289,11 +288,6 @@ class SharedSession:
             self._pause(holdings)
         self._end_awaiting()
 
-    @property
-    def has_current_leaders(self) -> bool:
-        """False while the cluster may have leaders that expect only acknowledgements on a link."""
-        return self.node.router.catalog.counters.machine_version >= features.LINKED_REQUEUES
-
     def holds(self, holdings: PartitionHoldings) -> bool:
         return self._partitions.get(holdings.partition) is holdings
 
@@ -398,7 +392,7 @@ class SharedSession:
                     request.is_interrupted = True
                 is_ack = not (request.returned or request.given_up)
                 plan = self._plan(holdings)
-                by_link = is_ack or (not self.paused and self.has_current_leaders)
+                by_link = is_ack or not self.paused
                 self.session.settlements.send(plan, by_link=by_link, may_defer=may_defer and is_ack)
                 self.unsent += len(holdings.unsent)  # those that the request has left behind
 

@@ -10,7 +10,6 @@ import logging
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from cluster import features
 from cluster.controller import commands as c
 from node.base.accounts import total_account
 from node.base.consent import counted_ends, require_consent
@@ -42,7 +41,6 @@ from node.store.metadata.topics.declared_changes import (
 from node.store.metadata.topics.delivery_controls import (
     CONTROL_FIELDS,
     drop_former_pause_end,
-    has_controls,
     pause_end_ms,
 )
 from node.store.metadata.topics.model import ClosedTopic, Subscription, SubscriptionKind, Topic
@@ -83,8 +81,6 @@ class AdminSubscriptions:
         settings.refuse_declared_fields(request.config, pb.SubscriptionConfig())
         if request.HasField("start"):
             check_start("start", request.start)
-        if has_controls(request.config):
-            await self.router.ensure_cluster_version(features.DELIVERY_CONTROLS)
         topic = await self.access.topic(request.topic, None, deadline)
         row = self.access.catalog.subscription_by_name(topic.number, request.name)
         config = settings.with_stored_filter(request.config, row.settings if row else b"")
@@ -170,8 +166,6 @@ class AdminSubscriptions:
         self, request: pb.AlterSubscriptionRequest, deadline: Deadline
     ) -> tuple[Topic, Subscription]:
         refuse_unknown_fields(request.config, "config")
-        if has_controls(request.config):
-            await self.router.ensure_cluster_version(features.DELIVERY_CONTROLS)
         topic, row = await subscription_of(self.access, request, deadline)
         current = settings.with_defaults(row.kind, row.settings)
         if (mask := without_declared_paths(request.update_mask)) is not None:
@@ -343,8 +337,7 @@ class AdminSubscriptions:
         count = RemovalCount(row.subscription_id, line)
         for target, progress in zip(targets, await ask_each(targets, describe), strict=True):
             count.add_unsettled(progress, target.offset)
-        can_count = self.router.catalog.counters.machine_version >= features.CONSENT
-        if line.is_upper_bound and can_count:  # Compaction may have emptied the skipped offsets.
+        if line.is_upper_bound:  # Compaction may have emptied the skipped offsets.
             count.limit_to(sum(await ask_each(targets, count_passed)))
         return impact_of([count])
 

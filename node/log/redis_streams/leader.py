@@ -16,7 +16,6 @@ from contextlib import contextmanager, suppress
 from itertools import filterfalse
 from typing import cast
 
-from cluster import features
 from cluster.api import Throttled
 from node.base.records.ingest import Ingested, ingest_steps
 from node.base.records.timestamps import APPEND_TIMED, mark_batch
@@ -62,7 +61,7 @@ from node.partition.redis_streams.ids import (
     unpack_id,
     unpack_ids,
 )
-from node.partition.redis_streams.lengths import entry_counter, has_hidden_records
+from node.partition.redis_streams.lengths import entry_counter
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import (
     SMALL_PARTITION_SHARE,
@@ -122,8 +121,6 @@ class RedisStreamLeader:
         end = store.machine.entries.added_end
         if not change.HasField("delete"):  # A deletion is retried while its entries are hidden.
             await _await_transactions(store)
-        if change.HasField("trim"):
-            await self._raise_version_for_trims(local)
         await _find_offsets(store, change)
         if change.HasField("trim") and store.machine.stable_offset < end:
             _check_trim_reach(store, change.trim)
@@ -215,15 +212,6 @@ class RedisStreamLeader:
         if has_other_name(self._router, local, request.topic):
             raise LeaderNotReady("the stream has just been renamed")
 
-    async def _raise_version_for_trims(self, local: LocalReplica) -> None:
-        """Raises a partition of an earlier release, which would count redriven records."""
-        machine = local.store.machine
-        version = features.COUNTED_ENTRIES
-        if machine.machine_version >= version or not has_hidden_records(machine):
-            return
-        if self._router.catalog.counters.machine_version >= version:
-            await self._router.ensure_machine_version(local, version)
-
     async def _begin_read(self, local: LocalReplica) -> None:
         await local.group.read_index()
         await _await_transactions(local.store)
@@ -252,7 +240,6 @@ class RedisStreamLeader:
             raise topic_deleted()
         append = await self._ingest(local, topic, request.batch)
         if request.change.add.trims:
-            await self._raise_version_for_trims(local)
             await _find_added_trims(store, request.change.add)
             if store.machine.redrives.has_returned:
                 # An XADD must not wait for the scan. What it has yet to reach counts as hidden, so

@@ -27,7 +27,7 @@ from node.messaging.policies import losses
 from node.messaging.policies.exclusive_queues import add_exclusive_queue
 from node.messaging.policies.impact_estimate import Estimate
 from node.messaging.policies.letters import Forecast, PlannedRouting
-from node.messaging.policies.stricter import has_own_settings, looking_ahead
+from node.messaging.policies.stricter import looking_ahead
 from node.messaging.policies.sweeper import REMOVING_FIELDS
 from node.messaging.policies.topic_losses import topic_losses
 from node.messaging.policies.topic_scans import dedicated_topics, shared_topics
@@ -273,14 +273,7 @@ class ImpactEstimator:
         if estimate.protection_of(key) and not estimate.old.is_passive(topic.number):
             request = looking_ahead(request)
         answer = await self._router.ask(group_id, self._losses, request, deadline)
-        if has_own_settings(request) and not answer.knows_own_settings:
-            answer.is_incomplete = True
-            estimate.report.warn(
-                "a node of an older release cannot count what these settings remove"
-            )
         total = answer.dead_lettered_messages
-        if request.strands_keys and not answer.HasField("stranded_messages"):
-            answer.is_incomplete = True  # The node belongs to an older release.
         if row is None or not total:
             return answer, Forecast()
         estimate.route_changes.check_owed_queues(topic, row, set(answer.owed_queues))
@@ -302,7 +295,7 @@ class ImpactEstimator:
     ) -> PartitionImpact:
         await local.group.read_index()
         answer = await self._count_losses(local, request)
-        answer.knows_own_settings = True
+        answer.knows_own_settings = True  # Release 0.9.0 reads it.
         return answer
 
     async def _count_losses(

@@ -12,7 +12,6 @@ from collections.abc import Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field
 
-from cluster import features
 from node.base.rpc.call import Deadline
 from node.base.work.budget import WorkBudget
 from node.base.work.pace import pause_if_due
@@ -225,5 +224,4 @@ class PlannedRouting:
     def _waits(self, source: Subscription) -> bool:
         """Returns whether a queue keeps the dead letters that have no route, or a full target."""
         settings = settings_with_policies(self._catalog, source)
-        can_keep = self._catalog.counters.machine_version >= features.KEPT_LETTERS
-        return settings.is_at_least_once or (can_keep and not settings.drops_dead_letters)
+        return settings.is_at_least_once or not settings.drops_dead_letters

@@ -99,6 +99,5 @@ def _destinations(catalog: TopicCatalog, namespace: str, route: Route) -> tuple[
         behind = TargetFinder(catalog).queues_behind(namespace, route.exchange, route.key)
         queues = sorted(queue for queue in behind if catalog.topic_by_name(queue.topic))
     rows = subscriptions_at(catalog, queues)
-    # Nodes of different releases must agree on the digest, which has always used this class name.
-    digest = crc32(repr((route, queues)).replace("Route", "_Target", 1).encode())
+    digest = crc32(repr((route, queues)).encode())
     return digest, [settings_with_policies(catalog, row).rules for row in rows]

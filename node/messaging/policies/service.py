@@ -15,7 +15,6 @@ from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
 
-from cluster import features
 from node.base.consent import require_consent
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
@@ -38,7 +37,7 @@ from node.store.metadata.policies.earlier_ttls import (
 )
 from node.store.metadata.policies.matching import PolicySet, policies_of, policy_key, stored_policy
 from node.store.metadata.policies.scope import clear_scope
-from node.store.metadata.topics.delivery_controls import clear_unused_controls, has_controls
+from node.store.metadata.topics.delivery_controls import clear_unused_controls
 from node.store.metadata.topics.names import escape
 from quorumq.v1 import policies_pb2 as pb
 
@@ -68,8 +67,6 @@ class PolicyService:
     async def set(self, request: pb.SetPolicyRequest, deadline: Deadline) -> pb.SetPolicyResponse:
         policy = request.policy
         self.prepare(policy)
-        if policy.settings.protected:
-            await self.router.ensure_cluster_version(features.PROTECTION)
         await self.objects.refresh(deadline)
         self._check_expectation(request)
         former = self._stored(policy)
@@ -145,8 +142,6 @@ class PolicyService:
     ) -> list[pb.Policy]:
         """Sets or deletes a prepared policy in a planned catalog, and gives it its history. Returns
         the successors."""
-        if has_controls(policy.settings) and not deletes:
-            await self.router.ensure_cluster_version(features.DELIVERY_CONTROLS)
         former = catalog.policies.get(policy_key(policy))
         if former is None and not deletes:
             _refuse_if_full(catalog.policies.values(), policy)

@@ -13,7 +13,6 @@ way, but all get them from here, so a subscription has the same effect on each o
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import NamedTuple
 
 from node.base.records.delay_header import delayed_copy
@@ -37,27 +36,18 @@ class Copy(NamedTuple):
 class CopyForms:
     """Builds the copies of routed messages for one node."""
 
-    def __init__(self, sns: SnsOptions, time_ms_max: Callable[[], int]) -> None:
+    def __init__(self, sns: SnsOptions) -> None:
         self._sns = sns
-        self._time_ms_max = time_ms_max
 
     def of(self, data: bytes, exchange: str, *, has_dedup_id: bool = False) -> MessageCopies:
         """Takes a serialized record, and the exchange that it was published to."""
-        return MessageCopies(data, exchange, has_dedup_id, self._sns, self._time_ms_max)
+        return MessageCopies(data, exchange, has_dedup_id, self._sns)
 
 
 class MessageCopies:
     """Builds the copies of one message, and shares the work between their forms."""
 
-    def __init__(
-        self,
-        data: bytes,
-        exchange: str,
-        has_dedup_id: bool,
-        sns: SnsOptions,
-        time_ms_max: Callable[[], int],
-    ) -> None:
-        self._time_ms_max = time_ms_max
+    def __init__(self, data: bytes, exchange: str, has_dedup_id: bool, sns: SnsOptions) -> None:
         self._exchange = exchange
         self._has_dedup_id = has_dedup_id
         self._sns = sns
@@ -85,7 +75,7 @@ class MessageCopies:
 
     def _record(self, form: CopyForm) -> bytes:
         if form.is_delayed not in self._records:
-            self._records[True] = delayed_copy(self._records[False], self._time_ms_max())
+            self._records[True] = delayed_copy(self._records[False])
         return self._records[form.is_delayed]
 
     def _notification(self, form: CopyForm) -> Notification:

@@ -7,7 +7,6 @@ from typing import cast
 
 from cluster.tasks import TaskGroup
 from node.base.counters import NodeCounters
-from node.base.records.ingest import adapted_time_ms_max
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.work.budget import WorkBudget
@@ -70,13 +69,9 @@ class RoutingCore:
         )
         self._exclusive_queues = transient.directory
         statistics = RoutingStatistics(counters, refused, unroutable)
-        forms = CopyForms(sns, self.time_ms_max)
+        forms = CopyForms(sns)
         self.copies = CopySender(catalog, publisher, transient, forms, statistics, self.work)
         self.back_pressure = self.copies.back_pressure
-
-    def time_ms_max(self) -> int:
-        """Returns the longest TTL or delay that a routed message can have."""
-        return adapted_time_ms_max(self.catalog.counters.machine_version)
 
     async def route_letter(
         self, namespace: str, exchange: str, keys: tuple[str, ...], record: Record

@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from cluster import features
 from cluster.api import ControllerUnavailable, NotLeader, RandomSource
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
@@ -56,11 +55,6 @@ class Coordinators:
             relays=True,
             edits_request=True,
         )
-
-    @property
-    def records_inputs(self) -> bool:
-        """Whether a command may say which participants have the transaction's inputs."""
-        return self.router.catalog.counters.machine_version >= features.TRANSACTION_INPUTS
 
     def choose_session(self, sessions: Iterable[str], key_of: Callable[[str], str]) -> str | None:
         """Returns the first session that belongs to this node's own coordinator, if there is one.

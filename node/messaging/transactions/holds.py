@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 
-from cluster import features
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, check_within
 from node.base.rpc.fan_out import ask_each
@@ -67,7 +66,5 @@ class CommitHolds:
         created during a hold lacks it, and so fails the release."""
         await self._access.current(deadline)
         catalog = self._access.catalog
-        topics = [catalog.transactions_topic()]
-        if catalog.counters.machine_version >= features.ATOMIC_ENTRIES:
-            topics.append(catalog.shared_groups())
+        topics = [catalog.transactions_topic(), catalog.shared_groups()]
         return tuple(group_id for topic in topics if topic for group_id in topic.group_ids)

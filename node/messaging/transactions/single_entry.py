@@ -21,7 +21,6 @@ from typing import NamedTuple
 
 from google.protobuf.empty_pb2 import Empty
 
-from cluster import features
 from cluster.api import Cluster, ControllerUnavailable, NotLeader
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, of_reply
@@ -69,8 +68,6 @@ class SingleEntryCommits:
     def fits(self, work: StepWork) -> bool:
         """Returns whether one entry can hold the work."""
         catalog = self._catalog
-        if catalog.counters.machine_version < features.ATOMIC_ENTRIES:
-            return False
         if len(work.partitions) > COPIES_MAX or work.held_bytes > COPIED_BYTES_MAX:
             return False
         hosts = set(map(catalog.host_of, work.partitions))

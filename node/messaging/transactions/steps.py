@@ -214,9 +214,8 @@ class StepRunner:
             is_empty=not (work.partitions or work.transient),
             is_delegated=may_delegate and (fits_entry or work.is_one_command),
             node_id=self.router.node_id,
+            inputs=work.input_groups,
         )
-        if self.coordinators.records_inputs:
-            begin.inputs.extend(work.input_groups)
         command.begin_step.CopyFrom(begin)
 
     async def stop(self, *, within_s: float) -> None:

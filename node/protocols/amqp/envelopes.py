@@ -58,15 +58,6 @@ class PublishEnvelope(NamedTuple):
     record_fields: bytes  # a serialized record without value
     headers: Callable[[], Iterable[pb.Header]]  # for headers exchanges
     asks_for_direct_reply: bool  # If so, `properties` has the channel's current reply address.
-    ttl_ms: int  # as in `record_fields`
-
-    def with_ttl_at_most(self, ttl_ms_max: int) -> PublishEnvelope:
-        """Returns this envelope, or a copy whose TTL the nodes of an older release accept."""
-        if self.ttl_ms <= ttl_ms_max:
-            return self
-        record = pb.Record.FromString(self.record_fields)
-        record.ttl_ms = ttl_ms_max
-        return self._replace(record_fields=record.SerializeToString(), ttl_ms=ttl_ms_max)
 
     def record(self, body: bytes | memoryview) -> pb.Record:
         """Returns the whole record, for consistent-hash exchanges and the filters of SNS."""
@@ -132,7 +123,6 @@ def open_envelope(
         record.SerializeToString(),
         lambda: headers_of(table),
         asks_for_direct_reply,
-        record.ttl_ms,
     )
 
 

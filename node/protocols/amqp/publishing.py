@@ -143,8 +143,6 @@ class ChannelPublishing:
             reply_address=lambda: channel.consuming.reply_address,
             seal_keys=self._api.routing.seal_keys,
         )
-        if envelope.ttl_ms > (ttl_ms_max := self._api.routing.time_ms_max()):
-            return envelope.with_ttl_at_most(ttl_ms_max)  # An upgrade ends this, so it is not kept.
         is_small = len(properties) <= _REMEMBERED_PROPERTIES_BYTES_MAX
         if is_small and not envelope.asks_for_direct_reply:
             self._last_parsed = method, properties, envelope

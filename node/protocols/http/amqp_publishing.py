@@ -29,15 +29,13 @@ def amqp_publish_endpoint(api: BrokerApi) -> JsonEndpoint:
 
 
 async def _publish(api: BrokerApi, exchange: Exchange) -> JsonReply:
-    parse = partial(
-        _parse, exchange.body, exchange.context.principal.name, api.routing.time_ms_max()
-    )
+    parse = partial(_parse, exchange.body, exchange.context.principal.name)
     request = await exchange.convert(exchange.body_bytes, parse)
     response = await api.routing.publish(request, exchange.context)
     return JsonReply(partial(to_json, response), response.ByteSize())
 
 
-def _parse(body: JsonObject, user: str, ttl_ms_max: int) -> PublishRequest:
+def _parse(body: JsonObject, user: str) -> PublishRequest:
     json_input.as_object(body, "", _FIELDS)
     method = BasicPublish(
         exchange=short_string(body.get("exchange"), "exchange").decode(),
@@ -54,5 +52,5 @@ def _parse(body: JsonObject, user: str, ttl_ms_max: int) -> PublishRequest:
     return PublishRequest(
         namespace=json_input.as_text(body.get("namespace"), "namespace"),
         exchange=envelope.exchange,
-        records=[envelope.with_ttl_at_most(ttl_ms_max).record(payload)],
+        records=[envelope.record(payload)],
     )

@@ -15,7 +15,6 @@ from dataclasses import replace
 from operator import attrgetter
 from typing import Protocol
 
-from cluster import features
 from cluster.api import ControllerAccess, ControllerUnavailable
 from cluster.controller import commands as c
 from cluster.controller.model import (
@@ -269,8 +268,6 @@ class CatalogAccess:
 
     def _applied_once(self, command: c.CatalogCommand) -> c.CatalogCommand:
         """Wraps a command, so that a late repeat of it cannot undo a later change."""
-        if self.catalog.counters.machine_version < features.BATCH_IDS:
-            return command
         return c.CommandBatch(commands=(command,), batch_id=next(self.controller.batch_ids))
 
     def _is_batched(self, command: c.CatalogCommand) -> bool:

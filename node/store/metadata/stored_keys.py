@@ -12,7 +12,6 @@ from typing import NamedTuple
 
 from google.protobuf.empty_pb2 import Empty
 
-from cluster import features
 from node.base.records.batches import records_of
 from node.base.records.kafka_batches import KAFKA_ENCODED
 from node.base.rpc.call import Deadline
@@ -71,9 +70,7 @@ class StoredKeys:
         topic = await self._router.topic(name, None, deadline)
         if key_hash := settings_of(topic).key_hash:
             return key_hash
-        # Nodes of earlier releases cannot take samples.
-        is_upgraded = self._router.catalog.counters.machine_version >= features.KEY_HASHES
-        if topic.partitions == 1 or not is_upgraded:
+        if topic.partitions == 1:
             return pb.KEY_HASH_QUORUMQ
         fit = await self._recent_fit(topic, deadline)
         if not fit.hashes:

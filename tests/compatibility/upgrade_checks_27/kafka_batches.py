@@ -1,6 +1,6 @@
 """The release has transcoded its Kafka batches, and every reader gets those and unchanged ones."""
 
-from tests.compatibility.upgrade_checks_28 import kafka_batches
+from tests.compatibility.upgrade_checks_30 import kafka_batches
 
 
 async def check(cluster, client):

@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator
 import pytest
 
 from node.local_cluster import LocalCluster
-from quorumq import Client, connect, methods
-from quorumq.errors import FailedPrecondition, FeatureNotEnabled
+from quorumq import Client, methods
+from quorumq.errors import FailedPrecondition
 from quorumq.v1.admin_pb2 import PurgeRequest
 from quorumq.v1.policies_pb2 import PreviewRemovalRequest
 
@@ -23,26 +23,17 @@ async def check(cluster: LocalCluster, client: Client) -> AsyncIterator[None]:
     await client.routing.declare_queue("consented-slow")
     for _ in range(4):
         await client.send(_TOPIC, b"job")
-    await client.admin.seek(_TOPIC, "purged", 1, allow_data_loss=True)  # An old node ignores it.
-    yield
-    async with await connect(cluster.nodes[1].client_endpoint) as upgraded:
-        # Older leaders would ignore the counted offsets, so the purge is refused if it has grown.
-        request = await _confirmed_purge(upgraded)
-        await client.send(_TOPIC, b"job")
-        with pytest.raises(FailedPrecondition, match="out of date"):
-            await upgraded.admin._call(methods.PURGE, request)
-        with pytest.raises(FeatureNotEnabled):
-            await upgraded.admin.redrive(_TOPIC, unsettled_in="moved", destination=_DESTINATION)
+    await client.admin.seek(_TOPIC, "purged", 1, allow_data_loss=True)
     yield
     with pytest.raises(FailedPrecondition, match="would skip 1 message"):
         await client.admin.seek(_TOPIC, "purged", 2)
     operation = await client.admin.redrive(_TOPIC, unsettled_in="moved", destination=_DESTINATION)
     states = [state async for state in client.admin.watch_operation(operation.operation_id)]
-    assert states[-1].steps_done == 5
+    assert states[-1].steps_done == 4
 
     request = await _confirmed_purge(client)
     await client.send(_TOPIC, b"later")
-    assert (await client.admin._call(methods.PURGE, request)).purged_records == 4
+    assert (await client.admin._call(methods.PURGE, request)).purged_records == 3
 
 
 async def _confirmed_purge(client: Client) -> PurgeRequest:

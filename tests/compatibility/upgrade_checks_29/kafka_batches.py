@@ -1,3 +1,3 @@
-"""Nodes of both releases store Kafka batches unchanged, and read those of the other."""
+"""Every reader gets the Kafka batches that the release has stored unchanged."""
 
-from tests.compatibility.upgrade_checks_28.kafka_batches import check as check
+from tests.compatibility.upgrade_checks_27.kafka_batches import check as check

@@ -52,8 +52,6 @@ async def check(cluster, client):
     await client.admin.alter_subscription("retention-chosen", GROUP, idle_expiry_ms=86_400_000)
     yield
     assert await asyncio.to_thread(committed) == [1, 1, 1]
-    yield
-    assert await asyncio.to_thread(committed) == [1, 1, 1]
     catalog = await _catalog(client)
     for name in CONFIGS:
         topic = catalog.topic_by_name(f"default/{name}")

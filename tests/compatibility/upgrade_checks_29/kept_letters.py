@@ -12,11 +12,6 @@ async def check(cluster, client):
     await routing.declare_queue("kept.routed", dead_letter_exchange="kept")
     yield
 
-    for name in "kept.plain", "kept.routed":  # The older nodes could not keep them.
-        await reject(client, name, JOBS[10:15])
-        await until_settled(client, name)
-    yield
-
     async def until_kept(name, count):
         async def has_other_count():
             return (await routing.get_queue(name)).account.kept_dead_letters != count

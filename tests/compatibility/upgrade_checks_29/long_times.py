@@ -1,9 +1,8 @@
-"""An expiration above a year is stored through an old leader, and is kept whole afterwards."""
+"""The old release has cut an expiration to a year, and a new one is kept whole."""
 
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.properties import BasicProperty, join_properties
 from tests.compatibility.amqp_channels import amqp_channel
-from tests.integration.watching import in_sync
 from tests.simulation.amqp.publishers import confirmed
 
 QUEUE = "long-lived"
@@ -24,12 +23,7 @@ async def check(cluster, client):
     await _publish(cluster.nodes[1])
     yield
 
-    await in_sync(client, QUEUE)
-    await client.admin.transfer_leader(QUEUE, 0, to_node_id=2)
-    await _publish(cluster.nodes[1])
-    yield
-
     await _publish(cluster.nodes[1])
     records = [record async for record in client.reader(QUEUE, follow=False)]
     years = [(record.expires_at_ms - record.append_time_ms) / YEAR_MS for record in records]
-    assert years == [1, 1, 10]
+    assert years == [1, 10]

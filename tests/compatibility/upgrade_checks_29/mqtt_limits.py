@@ -33,6 +33,5 @@ async def check(cluster, client):
     assert await size_limits() == {FORMER_BYTES}
     await add_and_expect(FORMER_LENGTH + 5, waiting=FORMER_LENGTH)
     yield
-    yield
     assert await size_limits() == {0}
     await add_and_expect(5, waiting=FORMER_LENGTH + 5)

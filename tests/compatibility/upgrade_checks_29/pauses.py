@@ -1,14 +1,11 @@
-"""A pause and a rate limit are refused while an older node would ignore them, and hold later."""
+"""A pause and a rate limit hold for the old release's queue."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
 
-import pytest
-
 from node.local_cluster import LocalCluster
-from quorumq import Client, connect
-from quorumq.errors import FeatureNotEnabled
+from quorumq import Client
 
 _TOPIC = "pausable"
 _HOUR_MS = 3_600_000
@@ -19,13 +16,6 @@ async def check(cluster: LocalCluster, client: Client) -> AsyncIterator[None]:
     await client.admin.create_subscription(_TOPIC, "q", kind="queue")
     for _ in range(3):
         await client.send(_TOPIC, b"job")
-    yield
-    async with await connect(cluster.nodes[1].client_endpoint) as upgraded:
-        for settings in ({"paused": True}, {"rate_limit": 5}):
-            with pytest.raises(FeatureNotEnabled):
-                await upgraded.admin.alter_subscription(_TOPIC, "q", **settings)
-            with pytest.raises(FeatureNotEnabled):
-                await upgraded.policies.set_policy("pausing", f"^{_TOPIC}", **settings)
     yield
     await client.admin.alter_subscription(_TOPIC, "q", paused=True)
     assert await client.pull(_TOPIC, "q", 3, wait_ms=200) == []

@@ -1,4 +1,4 @@
-"""Nothing can be protected until all nodes enforce it, and then older topics can be too."""
+"""The old release's topic can be protected."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator
 import pytest
 
 from node.local_cluster import LocalCluster
-from quorumq import Client, connect
-from quorumq.errors import FailedPrecondition, FeatureNotEnabled
+from quorumq import Client
+from quorumq.errors import FailedPrecondition
 
 _TOPIC = "guarded"
 
@@ -16,14 +16,6 @@ _TOPIC = "guarded"
 async def check(cluster: LocalCluster, client: Client) -> AsyncIterator[None]:
     await client.admin.create_topic(_TOPIC)
     await client.send(_TOPIC, b"order")
-    yield
-    async with await connect(cluster.nodes[1].client_endpoint) as upgraded:
-        with pytest.raises(FeatureNotEnabled):
-            await upgraded.admin.alter_topic(_TOPIC, protected=True)
-        with pytest.raises(FeatureNotEnabled):
-            await upgraded.admin.create_topic("guarded-new", protected=True)
-        with pytest.raises(FeatureNotEnabled):
-            await upgraded.policies.set_policy("guard", "^guarded$", protected=True)
     yield
     await client.admin.alter_topic(_TOPIC, protected=True)
     with pytest.raises(FailedPrecondition, match="is protected"):

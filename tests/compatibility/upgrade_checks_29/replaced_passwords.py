@@ -1,4 +1,4 @@
-"""Replacing a SCRAM credential deletes the other one only once all replicas of the catalog do."""
+"""Replacing a SCRAM credential deletes the other one that the old release has stored."""
 
 import asyncio
 
@@ -41,6 +41,4 @@ async def check(cluster, client):
     await asyncio.to_thread(_set_password, cluster, SHA_512, b"the first password")
     await _replace_and_expect(cluster, b"the first password", {SHA_256, SHA_512})
     yield
-    await _replace_and_expect(cluster, b"the second password", {SHA_256, SHA_512})
-    yield
-    await _replace_and_expect(cluster, b"the third password", {SHA_256})
+    await _replace_and_expect(cluster, b"the second password", {SHA_256})

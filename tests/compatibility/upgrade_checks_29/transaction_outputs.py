@@ -4,7 +4,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from quorumq import QuorumqError, connect
+from quorumq import QuorumqError
 from tests.integration.backups import pull, values
 
 INPUT, OUTPUT = "outputs.in", "outputs.out"
@@ -40,14 +40,6 @@ async def check(cluster, client):
         await early.flush()
         yield
 
-        # The serving node finds a missing queue. Only version 30 logs which partitions are inputs.
-        async with await connect(cluster.nodes[1].client_endpoint) as upgraded:
-            job = await _new_job(upgraded)
-            with pytest.raises(QuorumqError, match=r"no queue 'outputs\.missing'"):
-                await _forward(upgraded, job, "outputs.missing")
-            await _forward(upgraded, job, OUTPUT)
-        yield
-
         await client.routing.delete_queue("outputs.early")
         job = await _new_job(client)
         early.ack(job)
@@ -57,4 +49,4 @@ async def check(cluster, client):
     with pytest.raises(QuorumqError, match="deleted before the commit"):
         await _forward(client, job, "outputs.late", deletes=True)
     await _forward(client, await _job(client), OUTPUT)
-    assert await values(client, OUTPUT) == [b"result"] * 2
+    assert await values(client, OUTPUT) == [b"result"]

@@ -5,7 +5,7 @@ import pytest
 from node.base.tls.directory import LOOPBACK_HOSTS
 from node.local_cluster import LocalCluster
 from quorumq import connect
-from tests.compatibility.releases import build
+from tests.compatibility.releases import LATEST, build
 from tests.compatibility.test_securing import until_all
 from tests.compatibility.upgrading import outdated
 from tests.integration.queue_load import QueueLoad
@@ -17,11 +17,10 @@ pytestmark = pytest.mark.exhaustive
 
 @scenario(follows=["upgrades.md#rolling-upgrades"])
 async def test_the_last_release_is_upgraded_under_load(tmp_path_factory):
-    cluster = LocalCluster(environment=build("ef639244", tmp_path_factory).environment)
+    cluster = LocalCluster(environment=build(LATEST, tmp_path_factory).environment)
     async with watched(cluster) as alerts, connect(cluster.servers) as client:
         async with QueueLoad(client, "load", pause_s=0.5).running() as load:
             for node_id, node in cluster.nodes.items():
-                assert await outdated(cluster, client)
                 node.environment.clear()
                 await restart_and_check(cluster, node_id)
                 await load.progress(5)

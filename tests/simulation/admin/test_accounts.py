@@ -180,14 +180,14 @@ async def test_a_salvage_counts_lost_records_or_admits_that_the_counts_are_lost(
     assert (await queue.info()).account.began_late == loses_state
 
 
-async def use(site, placement):
+async def use(site, placement, *, outcome="discard"):
     """Leaves a queue and a stream with acknowledged, removed and waiting records."""
     admin = site.client.admin
     await create_queue(site, "t", placement)
     await admin.create_subscription("t", "stream", kind="stream")
     await send(site, "t", range(9))
     await finish(site, "t", 2)
-    await finish(site, "t", 1, "discard")
+    await finish(site, "t", 1, outcome)
     await admin.seek("t", "stream", 1, allow_data_loss=True)
     await asyncio.sleep(1)
     await admin.delete_records("t", {0: 4})
@@ -222,7 +222,7 @@ async def test_accounts_survive_a_restore_a_move_a_restart_and_a_failover(scene,
 @PLACEMENTS
 @with_backups(old_version=features.ACCOUNTS - 1)
 async def test_the_accounts_of_an_older_backup_begin_at_its_restore(scene, *, placement):
-    await use(scene, placement)
+    await use(scene, placement, outcome="ack")  # This version cannot tell a discard from a failure.
     assert not (await account_of(scene.cluster, "t", "queue")).since_ms
     await scene.create()
     await upgrade(scene.cluster)

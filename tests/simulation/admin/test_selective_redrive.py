@@ -4,7 +4,6 @@ import pytest
 
 from node.api.admin import dead_letter_summary
 from node.delivery.dead_letters.selection import decode_arguments, encode_arguments
-from node.store.metadata.topics.model import is_topic_name
 from quorumq import OperationState
 from quorumq.errors import InvalidRequest, NotFound
 from quorumq.v1 import admin_pb2 as pb
@@ -75,10 +74,8 @@ async def test_only_the_selected_positions_are_redriven_and_only_once(s):
 
 
 @pytest.mark.parametrize("source_topic", ["", "default/jobs"])
-def test_a_node_that_ignores_a_stored_selection_matches_no_topic(source_topic):
+def test_a_selection_is_stored_as_in_earlier_releases(source_topic):
     request = pb.RedriveRequest(source_topic=source_topic, selection={"reason": ""})
     arguments = encode_arguments(request)
-    seen_by_older_nodes = pb.RedriveRequest.FromString(arguments).source_topic
-    assert seen_by_older_nodes
-    assert not is_topic_name(seen_by_older_nodes)
+    assert pb.RedriveRequest.FromString(arguments).source_topic == f"?{source_topic}"
     assert decode_arguments(arguments) == request

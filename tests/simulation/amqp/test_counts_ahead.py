@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from cluster import features
 from node.messaging.queues.replicated.queue import ReplicatedQueue
 from tests.simulation.amqp.consumers import buffered_bytes, fill, qos, work
 from tests.simulation.amqp.harness import AmqpCluster
@@ -20,8 +19,6 @@ PREFETCH = 50
 def test_the_count_is_exact_although_leasing_ahead_ends_during_it(seed):
     async def scenario(random):
         cluster = AmqpCluster(random, nodes=3, sync_delay_s=lambda: random.uniform(0.004, 0.04))
-        for node in cluster.nodes.values():
-            node.machine_version_max = features.LINKED_REQUEUES - 1
         await cluster.start()
         try:
             await work_and_count(cluster, random)

@@ -5,7 +5,6 @@ from contextlib import nullcontext
 
 import pytest
 
-from cluster import features
 from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations.naming import durable_queue
 from node.protocols.amqp import methods as m
@@ -169,15 +168,6 @@ async def test_a_queue_reopens_if_the_deleting_node_dies(cluster, *, monkeypatch
     await cluster.nodes[deleter].crash()
     assert await queue.publish(b"job") == [True]
     assert await queue.values() == [b"job"]
-
-
-@with_api(machine_version={3: features.CLOSED_TOPICS - 1})
-async def test_a_queue_is_not_closed_while_a_node_is_older(cluster, *, monkeypatch):
-    queue = await declared(cluster)
-    deletion, delayed = await begin_deletion(queue, monkeypatch)
-    assert not any(broker.catalog.closed_topics for broker in cluster.brokers())
-    delayed.resume.set()
-    assert (await deletion).existed
 
 
 @with_api

@@ -100,12 +100,12 @@ async def test_an_unfinished_scan_neither_miscounts_nor_trims_too_much(scene, *,
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("placement", ["shared", "dedicated"])
-@with_backups(nodes=3, machine_version={3: features.COUNTED_ENTRIES - 1})
-async def test_trims_change_only_when_all_nodes_are_upgraded(scene, *, placement):
+@with_backups(old_version=features.COUNTED_ENTRIES - 1)
+async def test_the_trims_of_an_earlier_version_keep_their_meaning(scene, *, placement):
     redis = await create(scene, placement)
     ids = [await add_and_redrive(scene, redis) for _ in range(3)]
     assert await length(redis, "s") == 3
-    assert await redis("XTRIM s MAXLEN 4") == 2  # as the older node applies it
+    assert await redis("XTRIM s MAXLEN 4") == 2  # It counts the redriven records.
     await upgrade(scene.cluster)
     redis = Caller(scene.cluster)
     assert await redis("XTRIM s MAXLEN 2") == 0

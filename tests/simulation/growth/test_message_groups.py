@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from cluster import features
 from node.api.records import decode_delivery
 from node.store.metadata.topics.key_hashes import partition_of_key
 from quorumq.v1.messaging_pb2 import PullRequest
@@ -14,7 +13,6 @@ from tests.simulation.api.adapters import ANYONE, api_of, stored, with_api
 from tests.simulation.api.declared import Declared, declared
 from tests.simulation.consume.redrive_harness import redrive
 from tests.simulation.growth.harness import create, produce, topic_of
-from tests.simulation.old_state import upgrade
 
 GROUPS = [b"group %d" % number for number in range(8)]
 
@@ -43,22 +41,16 @@ async def test_a_node_chooses_the_partition_by_the_group(cluster, *, has_ids):
 
 
 @pytest.mark.exhaustive
-@with_api(machine_version={3: features.GROUPED_LETTERS - 1})
-async def test_a_routed_dead_letter_goes_by_its_group_once_all_nodes_agree(cluster):
-    async def route_letters():
-        await source.publish(*map(member_of, GROUPS))
-        await letters.reject(source, len(GROUPS))
-        await asyncio.sleep(letters.RETRY_S)
-        return await stored(api_of(cluster), "jobs")
-
+@with_api
+async def test_a_routed_dead_letter_goes_by_its_group(cluster):
     await letters.create(cluster, "jobs", partitions=4)
     await letters.bind(cluster, "amq.fanout", "jobs")
     source = await declared(cluster, dead_letter_exchange="amq.fanout")
-    earlier = await route_letters()
-    assert [partition for partition, _ in earlier] == [0] * len(GROUPS)
-    await upgrade(cluster)
-    records = await route_letters()
-    placed = {one.value: place[0] for place, one in records.items() if place not in earlier}
+    await source.publish(*map(member_of, GROUPS))
+    await letters.reject(source, len(GROUPS))
+    await asyncio.sleep(letters.RETRY_S)
+    records = await stored(api_of(cluster), "jobs")
+    placed = {one.value: place[0] for place, one in records.items()}
     assert placed == partitions_of_groups(cluster)
 
 

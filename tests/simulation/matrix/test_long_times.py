@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from cluster import features
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.properties import BasicProperty, join_properties
 from node.protocols.amqp.tables import encode_fields
@@ -53,17 +52,6 @@ async def test_an_expiration_and_a_delay_keep_their_length(cluster, *, exclusive
     assert await channel.count("q") == 1
     if not exclusive:
         assert await years_of(cluster) == [(2, 5), (0, 10)]
-
-
-@with_amqp(nodes=1)
-async def test_they_are_a_year_only_while_a_leader_may_refuse_more(cluster, *, monkeypatch):
-    channel = await confirming(cluster)
-    with monkeypatch.context() as upgrading:
-        upgrading.setattr(features, "LONG_TIMES", features.MACHINE_VERSION + 1)
-        await publish_both(channel)
-    channel.publish("q", b"", properties=lasting(10))
-    await confirmed(channel, 3)
-    assert await years_of(cluster) == [(1, 1), (0, 1), (0, 10)]
 
 
 @with_api(nodes=1)

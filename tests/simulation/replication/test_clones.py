@@ -146,7 +146,6 @@ async def test_a_copy_from_an_earlier_run_is_refused_while_the_original_is_down(
 
 @in_production
 async def test_a_clone_that_ignores_its_refusal_stays_out_while_the_original_restarts(cluster):
-    """Release 0.7.0 only tries again."""
     async with cloned(cluster, 3) as site:
         clone = site.nodes[3]
         clone.start()

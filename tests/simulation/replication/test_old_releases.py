@@ -1,7 +1,7 @@
 """State below the oldest served version is raised before anything serves it.
 
-The cluster starts at today's oldest version, which stands for an old release once the tests have
-made the newest version the oldest. tests/compatibility runs the real releases.
+The cluster starts one version below it, as old_state.py describes. tests/compatibility runs the
+real releases.
 """
 
 import asyncio
@@ -21,9 +21,9 @@ from tests.simulation.harness import simulated
 from tests.simulation.replication.test_recovery import remove
 from tests.simulation.shared.harness import until_parked
 
-OLD = features.SERVED_VERSION_MIN
+FLOOR = features.SERVED_VERSION_MIN
+OLD = FLOOR - 1
 NEW = features.MACHINE_VERSION
-FLOOR = OLD + 1
 TOPICS = {"dedicated": pb.PLACEMENT_DEDICATED, "shared": pb.PLACEMENT_SHARED}
 
 pytestmark = pytest.mark.longer
@@ -55,7 +55,7 @@ def move_floor(monkeypatch):
             return apply(machine, index, term, command)
 
         monkeypatch.setattr(PartitionMachine, "apply", checked_apply)
-        monkeypatch.setattr(features, "SERVED_VERSION_MIN", FLOOR)
+        features.SERVED_VERSION_MIN = FLOOR
 
     yield move
     assert [one for one in too_early if not isinstance(one, SetMachineVersion)] == []
@@ -84,7 +84,7 @@ async def check_topics_continue(cluster):
         assert (await produce(cluster, name, 0, b"new")).base_offset == 1
 
 
-@with_old_data(machine_version=OLD)
+@with_old_data(old_version=OLD)
 async def test_a_majority_is_raised_and_the_missing_node_follows(cluster, *, move_floor):
     move_floor(cluster)
     await crash_all(cluster)
@@ -100,7 +100,7 @@ async def test_a_majority_is_raised_and_the_missing_node_follows(cluster, *, mov
 
 
 @pytest.mark.parametrize("seed", range(8))
-@with_old_data(machine_version=OLD)
+@with_old_data(old_version=OLD)
 async def test_nodes_may_be_killed_while_they_raise_the_version(cluster, *, move_floor, seed):
     move_floor(cluster)
     await crash_all(cluster)
@@ -115,7 +115,7 @@ async def test_nodes_may_be_killed_while_they_raise_the_version(cluster, *, move
     await check_topics_continue(cluster)
 
 
-@with_old_data(machine_version=OLD)
+@with_old_data(old_version=OLD)
 async def test_a_late_registration_on_behalf_of_a_node_is_corrected(cluster):
     await cluster.nodes[3].crash()
     late = cluster.nodes[3]._announcement()
@@ -126,7 +126,7 @@ async def test_a_late_registration_on_behalf_of_a_node_is_corrected(cluster):
     await cluster.until(lambda: catalog.member(3).machine_version_max == NEW, "a corrected row")
 
 
-@with_old_data(machine_version=OLD)
+@with_old_data(old_version=OLD)
 async def test_the_only_surviving_node_can_be_recovered(cluster, *, move_floor):
     move_floor(cluster)
     await crash_all(cluster)
@@ -146,7 +146,7 @@ async def test_the_only_surviving_node_can_be_recovered(cluster, *, move_floor):
 
 
 @pytest.mark.exhaustive
-@with_old_data(machine_version=OLD)
+@with_old_data(old_version=OLD)
 async def test_a_node_that_lost_its_disk_joins_once_the_others_are_raised(cluster, *, move_floor):
     move_floor(cluster)
     await cluster.nodes[3].crash(wipe=True)

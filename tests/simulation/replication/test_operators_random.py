@@ -67,7 +67,7 @@ class Run:
             ),
         )
         if random.random() < 0.3 and workers == 1:
-            self.cluster.nodes[3].machine_version_max = features.MACHINE_VERSION - 1
+            self.cluster.nodes[3].machine_version_max = features.SERVED_VERSION_MIN
         self.subscriptions = {
             "shared": Subscription("queue", self._config()),
             "by_key": Subscription("queue", {**self._config(), "ordered_by_key": True}),

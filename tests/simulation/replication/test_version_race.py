@@ -11,5 +11,5 @@ async def test_a_request_for_a_version_succeeds_if_a_higher_one_came_first(clust
     await cluster.until(
         lambda: broker.catalog.counters.machine_version == features.MACHINE_VERSION, "version"
     )
-    await raise_cluster_version(broker.cluster, broker.catalog, features.SERVED_VERSION_MIN)
+    await raise_cluster_version(broker.cluster, broker.catalog, features.MACHINE_VERSION - 1)
     assert broker.catalog.counters.machine_version == features.MACHINE_VERSION

@@ -23,9 +23,11 @@ from tests.simulation.cluster import SimCluster, SimNode
 from tests.simulation.harness import simulated
 from tests.simulation.loop import run_simulation
 
+OLDER = features.MACHINE_VERSION - 1
+
 
 @pytest.mark.longer
-@simulated(machine_version={3: features.SERVED_VERSION_MIN})
+@simulated(old_version=OLDER, machine_version={3: OLDER})
 async def test_the_version_rises_when_the_last_node_is_upgraded(cluster):
     old = cluster.nodes[3]
     await cluster.create_topic("default/t", partitions=4)
@@ -35,7 +37,7 @@ async def test_the_version_rises_when_the_last_node_is_upgraded(cluster):
         with pytest.raises(RequestRefused, match="node 3 cannot run") as refused:
             await router.ensure_machine_version(local, features.MACHINE_VERSION)
         assert refused.value.reason == "FEATURE_NOT_ENABLED"
-    assert versions(cluster, groups) == {features.SERVED_VERSION_MIN}
+    assert versions(cluster, groups) == {OLDER}
 
     await old.stop()
     old.machine_version_max = features.MACHINE_VERSION
@@ -82,7 +84,7 @@ def test_a_new_partition_begins_at_the_version_of_the_cluster() -> None:
 async def test_a_node_of_older_software_is_told_to_stop(cluster):
     old = cluster.nodes[3]
     await old.stop()
-    old.machine_version_max = features.SERVED_VERSION_MIN
+    old.machine_version_max = OLDER
     old.start()
     await asyncio.sleep(10.0)
     assert {type(error) for _, error in cluster.failures} == {UnknownMachineVersion}
@@ -90,12 +92,10 @@ async def test_a_node_of_older_software_is_told_to_stop(cluster):
 
     newcomer = cluster.nodes[4] = SimNode(cluster, 4)
     cluster.initial_peers = {**cluster.initial_peers, 4: newcomer.endpoint}
-    newcomer.machine_version_max = features.SERVED_VERSION_MIN
+    newcomer.machine_version_max = OLDER
     newcomer.start()
     assert newcomer.starting is not None
-    with pytest.raises(
-        UnknownMachineVersion, match=f"node 4 knows .* to {features.SERVED_VERSION_MIN}"
-    ):
+    with pytest.raises(UnknownMachineVersion, match=f"node 4 knows .* to {OLDER}"):
         await newcomer.starting
 
 

@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from cluster import features
 from node.protocols.amqp import methods as m
 from node.store.metadata.routing import commands as r
 from tests.simulation.amqp.harness import with_amqp
@@ -67,12 +66,3 @@ async def test_a_late_declaration_does_not_restore_an_exchange(cluster, *, monke
     delayed = DelayedCommand(monkeypatch, r.PutExchange, loses_reply=True)
     await overtake(cluster, delayed, DECLARE, [DELETE])
     assert not any(broker.catalog.exchanges for broker in cluster.brokers())
-
-
-@with_amqp(machine_version={1: features.BATCH_IDS - 1})
-async def test_nothing_is_recorded_while_a_node_is_older(cluster):
-    channel = await prepared(cluster)
-    for method in (BIND, UNBIND, DELETE, DECLARE, BIND):
-        await channel.call(method)
-    assert count_bindings(cluster) == 1
-    assert not any(broker.catalog.applied_batches for broker in cluster.brokers())

@@ -109,8 +109,7 @@ class Accounting:
         )
         expected = Expectation(causes=dict.fromkeys(counts, NEVER) if has_copies else dict(counts))
         rejections = (h for one in possible for h in ledger.acts("reject", one, queue))
-        if not ledger.keeps_letters_from:
-            expected.discards = sum(h.consumer.startswith(_DISCARDING) for h in rejections)
+        expected.discards = sum(h.consumer.startswith(_DISCARDING) for h in rejections)
         if ledger.was_redriven(queue):
             expected.causes["redrive"] = NEVER
             settled = []
@@ -247,8 +246,6 @@ class Accounting:
 
     def _may_remove(self, message, queue, cause):
         """Returns whether somebody has chosen that this cause ends the record in this queue."""
-        if message.sent_at < self._ledger.keeps_letters_from:
-            return _discards(queue, cause)
         if cause == "rejected" and not queue.targets:
             consumers = [one.consumer for one in self._ledger.acts("reject", message, queue)]
             return any(name.startswith((*_DISCARDING, "STOMP")) for name in consumers)

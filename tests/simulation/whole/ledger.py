@@ -189,7 +189,6 @@ class WholeLedger:
         self.exclusive_uses = []
         # Lists by queue the times at which a delivery may have missed its consumer.
         self.interruptions = defaultdict(list)
-        self.keeps_letters_from = 0.0  # Older machine versions drop what a queue gives up on.
         self.origin = None
         self.complete_until = NEVER  # What happened before this time must have been kept.
         self.known_until = NEVER  # What happened in the origin after this time cannot have been.
@@ -201,7 +200,6 @@ class WholeLedger:
         ledger.messages, ledger.interruptions = self.messages, self.interruptions
         ledger.transactions = self.transactions
         ledger.purged_at = self.purged_at
-        ledger.keeps_letters_from = self.keeps_letters_from
         ledger.redrives = [replace(one) for one in self.redrives if one.began_at <= ended_at]
         return ledger
 

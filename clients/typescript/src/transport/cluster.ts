@@ -208,7 +208,7 @@ export class Cluster implements NodeContext {
     signal?: AbortSignal,
     confirmPartitions = false,
   ): Promise<GetMetadataResponse> {
-    const request = { topics, acceptGrowth: true, confirmPartitions };
+    const request = { topics, confirmPartitions };
     const response = await node.unary(AdminService.method.getMetadata, request, timeoutMs, signal);
     node.checkCluster(response);
     const listed = response.nodes.map((listed) => listed.clientEndpoint).filter(Boolean);

@@ -16,7 +16,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from itertools import chain
 
-from cluster import features
 from node.base.background.timing import wait_at_most
 from node.base.rpc.call import Deadline
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
@@ -73,8 +72,7 @@ class DeadLetterProgress(LeaderPart):
     @property
     def keeps_letters(self) -> bool:
         """Whether the dead letters that have nowhere to go stay in the queue."""
-        is_supported = self._queue.context.machine_version >= features.KEPT_LETTERS
-        return is_supported and not self._settings().drops_dead_letters
+        return not self._settings().drops_dead_letters
 
     @property
     def keeps_by_default(self) -> bool:

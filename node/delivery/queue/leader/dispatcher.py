@@ -18,10 +18,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Iterable
-from contextlib import suppress
 from enum import Enum, auto
 
-from cluster import features
 from cluster.api import NotLeader, ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.interfaces import StorageError
 from cluster.loop_pass import Stage, running_pass
@@ -35,7 +33,7 @@ from node.delivery.queue.leader.queue_timers import QueueTimers
 from node.delivery.queue.leader.update_requests import UpdateRequests
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.log.produce.overflow import Overflow
-from node.partition.commands import Append, Deliver, Delivered, SetMachineVersion
+from node.partition.commands import Append, Deliver, Delivered
 from node.partition.queues.context import TransactionChanges
 from node.store.replica import codec
 from node.store.replica.local import LocalReplica
@@ -242,8 +240,6 @@ class Dispatcher:
             return  # The update would mix two times. A new dispatcher follows.
         if self._requests.lingering:
             self._requests.stop_lingering()
-        if self.local.store.machine.machine_version < features.UNSEEN_RECORDS:
-            self._activate_suspects()
         now = self.local.store.stamp()
         index = self.local.group.last_index + 1
         leaders = []
@@ -270,26 +266,6 @@ class Dispatcher:
                 self._timers.schedule(leader, now, self._request_update)
         if updates:
             self._submit(Deliver(now, tuple(updates)), leaders, index)
-
-    def _activate_suspects(self) -> None:
-        """Raises the machine version of an instance ahead of its next update, if a queue has a
-        delivery limit. A lost consumer would otherwise use an attempt of each of its records."""
-        local = self.local
-        version = features.UNSEEN_RECORDS
-        if local.group is local.raft or self._node.catalog.counters.machine_version < version:
-            return  # Maintenance raises a dedicated partition.
-        for leader in self._leaders.busy.values():
-            settings = leader.settings()
-            if settings.count_every_delivery and settings.failed_attempts_max:
-                self._raise_machine_version(version)
-                return
-
-    def _raise_machine_version(self, version: int) -> None:
-        local = self.local
-        command = SetMachineVersion(local.store.stamp(), version)
-        with suppress(RaftRefused):  # The update is then refused too, and both are repeated.
-            proposal = local.group.propose(codec.encode(command), command, expected_term=self.term)
-            proposal.add_done_callback(asyncio.Future.exception)  # The next leader repeats it.
 
     def _submit(self, command: Deliver, leaders: list[QueueLeader], index: int) -> None:
         """Proposes the updates of these queues, which are pending again if Raft refuses."""

@@ -13,7 +13,7 @@ from node.delivery.queue.session.settlements import SettlementForwarder
 from node.store.metadata.partition_router import PartitionRouter
 from node.v1 import consume_pb2 as own
 
-_FORWARD_S_MAX = 3 * HEARTBEAT_S  # An earlier release would take an older heartbeat for a new one.
+_FORWARD_S_MAX = 3 * HEARTBEAT_S  # After this time, a heartbeat is no longer relayed.
 
 
 @dataclass(eq=False)

@@ -273,7 +273,7 @@ class ReplicatedQueue:
                 info = await self._final_count(call, deadline)
         if info is not None:
             delete = partial(self._services.declarations.delete, self._row)
-            if request.if_empty and self._services.closing.is_available:
+            if request.if_empty:
                 info = await self._delete_while_closed(request, members, call)
             elif is_conditional:  # Nothing may delay it after the check.
                 await delete(call)

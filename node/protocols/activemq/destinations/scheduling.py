@@ -12,7 +12,7 @@ from dataclasses import replace
 from node.api.destinations.calls import SendTarget
 from node.api.records import ACTIVEMQ_PREFIX, TTL_MS_MAX
 from node.base.records.batches import batch_of
-from node.base.records.ingest import BatchRefused, ingest
+from node.base.records.ingest import ADAPTED_TIME_MS_MAX, BatchRefused, ingest
 from node.base.rpc.errors import refused_of
 from node.protocols.activemq.destinations.errors import DestinationError, Problem, error_of
 from node.protocols.activemq.destinations.message import Message
@@ -59,9 +59,7 @@ def lacks_holding_queue(message: Message, copies: tuple[Copy, ...]) -> bool:
     return _fits_record(timing) and timing.delay_ms > 0
 
 
-def scheduled_copy(
-    message: Message, copy: Copy, copy_index: int, ttl_ms_max: int
-) -> Record | CreateScheduleRequest:
+def scheduled_copy(message: Message, copy: Copy, copy_index: int) -> Record | CreateScheduleRequest:
     """Returns the record to store now, or the schedule to create. Raises DestinationError.
 
     A topic's message goes to those who subscribe when it is due. It therefore waits in the topic's
@@ -88,7 +86,7 @@ def scheduled_copy(
     record = record_of(message, copy.destination)
     record.ClearField("expiry")
     if ttl_ms > 0:
-        record.ttl_ms = min(ttl_ms, ttl_ms_max)
+        record.ttl_ms = min(ttl_ms, ADAPTED_TIME_MS_MAX)
     request = CreateScheduleRequest(schedule_id=job_id, record=record, timing=timing)
     if copy.queue:
         request.queue = copy.queue

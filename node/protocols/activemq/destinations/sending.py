@@ -351,7 +351,7 @@ def _encoded(
         if message.new_queue is not None and copy.config is not None:
             adjusted = with_queue_ttl(adjusted, message.new_queue, copy.config.declared)
         record = (
-            scheduled_copy(adjusted, copy, index, api.routing.time_ms_max())
+            scheduled_copy(adjusted, copy, index)
             if is_later
             else record_of(adjusted, copy.destination)
         )

@@ -46,7 +46,7 @@ async def publish(call: ManagementCall) -> JsonReply:
     properties, payload = await call.exchange.convert(
         call.exchange.body_bytes, lambda: _content(call.exchange.body)
     )
-    envelope = _envelope(call, properties).with_ttl_at_most(call.api.routing.time_ms_max())
+    envelope = _envelope(call, properties)
     data = Record(value=payload).SerializeToString() + envelope.record_fields
     context = replace(call.context, namespace=call.namespace)
     with closing(await call.api.routing.open_publisher(context)) as publisher:

@@ -12,7 +12,6 @@ from collections.abc import Mapping
 from functools import partial
 from typing import NoReturn
 
-from cluster import features
 from cluster.api import Cluster
 from cluster.controller.model import Member
 from node.base.background.timing import poll_until
@@ -41,7 +40,7 @@ def endpoints_for_clients(cluster: Cluster, catalog: TopicTables, member: Member
     """Works like `endpoints_of`, but omits those that a labelled copy has from its original."""
     stored = _stored(catalog, member.node_id)
     # A node stores its listeners a moment after it has registered.
-    has_other_label = _stored_label(catalog, cluster.label) not in ("", stored.cluster_label)
+    has_other_label = cluster.label not in ("", stored.cluster_label)
     if has_other_label or cluster.may_be_original(member):
         return {}
     return dict(stored.protocol_endpoints)
@@ -50,10 +49,6 @@ def endpoints_for_clients(cluster: Cluster, catalog: TopicTables, member: Member
 def _stored(catalog: TopicTables, node_id: int) -> NodeDefinition:
     row = catalog.object_by_name(NODE_KIND, _object_name(node_id))
     return NodeDefinition.FromString(b"" if row is None else row.value)
-
-
-def _stored_label(catalog: TopicTables, label: str) -> str:
-    return label if catalog.counters.machine_version >= features.LABELLED_LISTENERS else ""
 
 
 async def advertise(
@@ -65,9 +60,7 @@ async def advertise(
     while True:
         if catalog.member(node_id):
             try:
-                wanted = NodeDefinition(
-                    protocol_endpoints=endpoints, cluster_label=_stored_label(catalog, label)
-                )
+                wanted = NodeDefinition(protocol_endpoints=endpoints, cluster_label=label)
                 if endpoints and _stored(catalog, node_id) != wanted:
                     update = partial(_update_command, catalog, node_id, wanted)
                     await objects.write(update, Deadline(HOLD_S))

@@ -3,17 +3,15 @@
 import asyncio
 
 from cluster import features
-from tests.simulation.whole.ledger import NEVER, now
+from tests.simulation.whole.ledger import now
 
 _TRAFFIC_AFTERWARDS_S = 1.5  # Some features begin only then.
-_SPREAD_S = 1.0  # The other nodes learn of the new version within this time.
 
 
 def prepare(world, random):
     if not world.has_faults or world.focus == "sick_disks" or world.skips("upgrades", random, 0.8):
         return
     world.upgraded.clear()
-    world.ledger.keeps_letters_from = NEVER
     for node in world.cluster.nodes.values():
         node.machine_version_max = features.SERVED_VERSION_MIN
 
@@ -32,7 +30,6 @@ def prepare(world, random):
                     break
                 await asyncio.sleep(0.2)
         world.facts["rolling upgrade"] += 1
-        world.ledger.keeps_letters_from = now() + _SPREAD_S
         if "workers" in world.required:
             for machine in world.cluster.machines.values():
                 machine.start(2)

@@ -81,7 +81,7 @@ class Node:
             options, OidcVerifier(options), FailedLogins(), self.now_ms, self.tasks, NodeCounters()
         )
         self.calls = PeerCalls(self.node_id, self.network)
-        self.logins = LoginStore(self, None, self, self.tasks)
+        self.logins = LoginStore(self, self, self.tasks)
 
     async def sign_in(self):
         secret = self.logins.new_secret()

@@ -76,10 +76,7 @@ final class Cluster {
   Request<GetMetadataRequest, GetMetadataResponse> metadata(
       String topic, boolean confirmPartitions) {
     return metadata(
-        GetMetadataRequest.newBuilder()
-            .addTopics(topic)
-            .setAcceptGrowth(true)
-            .setConfirmPartitions(confirmPartitions),
+        GetMetadataRequest.newBuilder().addTopics(topic).setConfirmPartitions(confirmPartitions),
         response -> response.getTopicsList().stream().map(found -> topicError(topic, found)));
   }
 

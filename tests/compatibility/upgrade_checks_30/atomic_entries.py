@@ -1,8 +1,4 @@
-"""Transactions within a shared group commit once before, during and after the upgrade.
-
-An old replica would apply an atomic entry without checking it, and an old leader does not know the
-request for one.
-"""
+"""Transactions within a shared group commit once before, during and after the upgrade."""
 
 import aio_pika
 
