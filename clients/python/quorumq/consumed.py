@@ -506,4 +506,5 @@ def cut_reason(reason: str) -> str:
     """To what nodes take."""
     if not isinstance(reason, str):
         raise wrong_type("reason", "str", reason)
-    return reason.encode(errors="replace")[:REASON_BYTES_MAX].decode(errors="ignore")
+    encoded = reason[:REASON_BYTES_MAX].encode(errors="replace")
+    return encoded[:REASON_BYTES_MAX].decode(errors="ignore")

@@ -5,16 +5,25 @@ JSON is the work of Pydantic, which is optional, and is imported only when a val
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from types import NoneType, UnionType
-from typing import Annotated, Any, Literal, NewType, Union, get_args, get_origin
+from collections.abc import Callable, Iterator
+from functools import cache
+from types import ModuleType, NoneType
+from typing import (
+    Annotated,
+    Any,
+    Literal,
+    LiteralString,
+    NewType,
+    TypeVar,
+    Union,
+    get_args,
+    get_origin,
+)
 
 from quorumq.arguments import ArgumentTypeError
 
-Value = object  # bytes, str, None, or anything that Pydantic can write as JSON
+Value = object  # bytes, str, None, or anything that Pydantic can write as JSON and read back
 Decoder = Callable[[bytes | None], object]
-
-JSON_EXTRA_HINT = "JSON needs Pydantic 2.12 or later; install it, or quorumq with the extra `json`"
 
 
 class InvalidBody(ValueError):
@@ -22,84 +31,74 @@ class InvalidBody(ValueError):
 
 
 def encode_value(value: Value) -> bytes | None:
-    """Returns bytes and None as they are, a str as UTF-8, and anything else as JSON."""
+    """Returns bytes and None as they are, a str as UTF-8, and anything else as JSON.
+
+    Raises TypeError if the JSON would not decode to an equal value.
+    """
     if value is None or type(value) is bytes:
         return value
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
     if isinstance(value, str):
         return value.encode()
-    return _to_json(value)
-
-
-def _to_json(value: Value) -> bytes:
-    try:
-        from pydantic_core import PydanticSerializationError, to_json
-    except ImportError as error:
-        raise ArgumentTypeError(
-            f"value must be bytes, str or None, not {type(value).__name__}: {JSON_EXTRA_HINT}"
-        ) from error
-    try:
-        # Models are validated by their aliases, and a bare NaN is not JSON.
-        return to_json(value, by_alias=True, inf_nan_mode="strings")
-    except PydanticSerializationError as error:
-        raise ArgumentTypeError(
-            f"value must be bytes, str, None or convertible to JSON: {error}"
-        ) from None
+    body: bytes = _pydantic_values().encode_json(value)
+    return body
 
 
 def decoder_for(annotation: Any) -> Decoder:
     """Returns the inverse of `encode_value` for a type. The decoder raises InvalidBody."""
-    if annotation == bytes | None:
+    plain = annotation
+    while _is_alias(plain):
+        plain = plain.__value__
+    if plain == bytes | None:
         return lambda body: body
-    if annotation is bytes:
+    if plain is bytes:
         return _required
-    if annotation == str | None:
-        return _text
-    if annotation is str:
-        return lambda body: _text(_required(body))
-    return _validating_decoder(annotation)
+    if plain == str | None:
+        return text_of
+    if plain is str:
+        return lambda body: text_of(_required(body))
+    decoder: Decoder = _pydantic_values().validating_decoder(annotation)
+    return decoder
 
 
-def _validating_decoder(annotation: Any) -> Decoder:
-    try:
-        from pydantic import TypeAdapter, ValidationError
-    except ImportError as error:
-        raise ArgumentTypeError(f"cannot decode {annotation}: {JSON_EXTRA_HINT}") from error
-    adapter = TypeAdapter(annotation)
-    is_bytes = _is_kind_of(annotation, bytes)
-    is_text = _is_kind_of(annotation, str)
-
-    def decode(body: bytes | None) -> object:
-        try:
-            if body is None or is_bytes:
-                return adapter.validate_python(body)
-            if is_text:
-                return adapter.validate_python(_text(body))
-            return adapter.validate_json(body)
-        except ValidationError as error:
-            # Pydantic's own message quotes the body, which does not belong in logs.
-            problems = [
-                f"{'.'.join(map(str, ('body', *problem['loc'])))}: {problem['msg']}"
-                for problem in error.errors()
-            ]
-            raise InvalidBody("; ".join(problems)) from None
-
-    return decode
-
-
-def _is_kind_of(annotation: Any, base: type) -> bool:
-    """Returns whether all values of the annotation, apart from None, are instances of `base`."""
+def alternatives(annotation: Any) -> Iterator[Any]:
+    """Yields the members of a union, or the only type, without aliases and constraints."""
     origin, parts = get_origin(annotation), get_args(annotation)
     if origin is Annotated:
-        return _is_kind_of(parts[0], base)
-    if origin is Literal:
-        return all(isinstance(part, base) for part in parts)
-    if origin in (Union, UnionType):
-        return all(part is NoneType or _is_kind_of(part, base) for part in parts)
-    if isinstance(annotation, NewType):
-        return _is_kind_of(annotation.__supertype__, base)
-    return isinstance(annotation, type) and issubclass(annotation, base)
+        yield from alternatives(parts[0])
+    elif origin is Literal:
+        yield from map(type, parts)
+    elif origin is Union:
+        for part in parts:
+            yield from alternatives(part)
+    elif _is_alias(origin):
+        arguments = dict(zip(origin.__type_params__, parts, strict=False))
+        for part in alternatives(origin):
+            yield from alternatives(arguments[part]) if part in arguments else (part,)
+    elif _is_alias(annotation):
+        yield from alternatives(annotation.__value__)
+    elif isinstance(annotation, NewType):
+        yield from alternatives(annotation.__supertype__)
+    elif isinstance(annotation, TypeVar) and annotation.__bound__:
+        yield from alternatives(annotation.__bound__)
+    elif annotation is LiteralString:
+        yield str
+    else:
+        yield NoneType if annotation is None else origin or annotation
+
+
+def _is_alias(annotation: Any) -> bool:
+    """Also recognizes the class of the same name in typing_extensions."""
+    return type(annotation).__name__ == "TypeAliasType"
+
+
+def text_of(body: bytes | None) -> str | None:
+    """Decodes a body as UTF-8. Raises InvalidBody."""
+    try:
+        return None if body is None else body.decode()
+    except UnicodeDecodeError as error:
+        raise InvalidBody(f"body: invalid UTF-8 at byte {error.start}") from None
 
 
 def _required(body: bytes | None) -> bytes:
@@ -108,8 +107,13 @@ def _required(body: bytes | None) -> bytes:
     return body
 
 
-def _text(body: bytes | None) -> str | None:
+@cache
+def _pydantic_values() -> ModuleType:
     try:
-        return None if body is None else body.decode()
-    except UnicodeDecodeError as error:
-        raise InvalidBody(f"body: invalid UTF-8 at byte {error.start}") from None
+        from quorumq import pydantic_values
+    except ImportError as error:
+        raise ArgumentTypeError(
+            "a value must be bytes, str or None: other types need Pydantic 2.12 or later;"
+            " install it, or quorumq with the extra `json`"
+        ) from error
+    return pydantic_values
