@@ -84,6 +84,21 @@ async def test_flush_reports_only_the_failures_that_nobody_awaited(project, clus
     assert output.split() == ["PARTITION_NOT_FOUND", "RECORD_TOO_LARGE"]
 
 
+async def test_a_generator_is_refused_as_a_handler_and_its_record_stays(project, cluster, observer):
+    script = """
+        await client.send("jobs", { value: "job" });
+        async function* generator() {}
+        for (const handler of [function* () {}, generator, async () => generator()]) {
+            const consumer = await client.consumer("jobs", "workers");
+            await consumer.run(handler).catch((error) => console.log(error.name));
+            await consumer.close();
+        }
+        await client.close();
+    """
+    assert await run_script(project, cluster, script) == "TypeError\n" * 3
+    assert [kept.failed_attempts for kept in await observer.pull("jobs", "workers")] == [0]
+
+
 async def test_an_aborted_send_is_not_stored(project, cluster, observer):
     script = """
         const producer = await client.producer("jobs", { bufferBytesMax: 1 });

@@ -48,7 +48,7 @@ the Unix epoch.
 #   producing   producer.py, accumulator.py, batching.py, delivery.py, produce_link.py, wire.py
 #   reading     reader.py, fetching.py, read_batch.py
 #   consuming   consumer.py, consume_link.py, inbox.py, consumed.py, settling.py, light_stream.py
-#   running     runner.py, typed_handler.py, values.py, pydantic_values.py
+#   running     runner.py, typed_handler.py, values.py, body_types.py, pydantic_values.py
 #   transacting transaction.py, transaction_{steps,inputs,owners}.py, enlisting.py, rewinding.py
 #   security    security_options.py, channel_security.py, tls_files.py, tls_diagnosis.py
 #   tracing     otel.py

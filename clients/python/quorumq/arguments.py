@@ -143,6 +143,13 @@ def check_plain_function(name: str, value: object) -> None:
         raise wrong_type(name, "a function", value)
     if inspect.iscoroutinefunction(value):
         raise ArgumentTypeError(f"{name} must be a plain function, not an async function")
+    check_no_yield(name, value)
+
+
+def check_no_yield(name: str, function: object) -> None:
+    """Rejects a callback that would never run because nothing iterates over its result."""
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise ArgumentTypeError(f"{name} must not contain `yield`: calling it would not run it")
 
 
 def check_types(annotated: object, arguments: Mapping[str, object]) -> None:

@@ -27,13 +27,13 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from inspect import iscoroutine
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
 from quorumq.admin import Admin, ServiceCalls
 from quorumq.arguments import (
     Duration,
+    check_no_yield,
     check_plain_function,
     check_positive,
     seconds,
@@ -45,7 +45,7 @@ from quorumq.client import Client, connect_with, security_for, spans_of
 from quorumq.consumed import Action, ConsumedRecord, HeldRecords, RecordHolder
 from quorumq.consumer import Consumer
 from quorumq.errors import Closed
-from quorumq.handling import ErrorHandler
+from quorumq.handling import ErrorHandler, UnusableHandler, check_has_run, wait_for_thread
 from quorumq.loop_thread import (
     Blocking,
     LoopThread,
@@ -546,17 +546,15 @@ class _ThreadCalls:
     def handle(self, record: ConsumedRecord) -> BaseException | None:
         """Gives what the handler raised."""
         try:
-            result = self._handler(record)
+            check_has_run(self._handler(record))
+        except UnusableHandler as error:
+            self._end_with(error)
+            record.held.release_unseen(record)
         except Exception as error:
             return error
         except BaseException as error:
             self._end_with(error)
             return error
-        if iscoroutine(result):
-            # The work has not been done, so the record must not be acknowledged.
-            result.close()
-            self._end_with(TypeError("handler must be a plain function, but returned a coroutine"))
-            record.held.release_unseen(record)
         return None
 
     def tell(self, record: ConsumedRecord | None, error: Exception) -> None:
@@ -664,13 +662,14 @@ class BlockingConsumer(Blocking[Consumer]):
         and errors are those of `quorumq.Consumer.run`, but `handler` and `on_error` must be plain
         functions. Both run on the handler threads and may use the client.
 
-        Threads cannot be cancelled, so a handler that exceeds `max_processing_ms` keeps running
-        while its record is retried. The first Ctrl-C waits for the running handlers, and a second
-        one releases their records. `sys.exit()` in a handler waits for the other handlers, and is
-        then raised from this call.
+        Threads cannot be cancelled. If a handler exceeds `max_processing_ms`, its record is
+        retried, but it keeps its thread and its key until it returns. The first Ctrl-C waits for
+        the running handlers, and a second one releases their records. `sys.exit()` in a handler
+        waits for the other handlers, and is then raised from this call.
         """
         if not callable(handler):
             raise wrong_type("handler", "a function", handler)
+        check_no_yield("handler", handler)
         check_plain_function("on_error", on_error)
         check_positive("concurrency", concurrency)
         calls = _ThreadCalls(handler, on_error, stop=self.stop)
@@ -688,7 +687,7 @@ class BlockingConsumer(Blocking[Consumer]):
             async def handle(record: ConsumedRecord) -> None:
                 self._cross(record)
                 call = call_handler if spans is None else spans.in_current_context(call_handler)
-                error = await self._thread.loop.run_in_executor(threads, call, record)
+                error = await wait_for_thread(threads.submit(call, record))
                 if isinstance(error, Exception):
                     raise error
                 if error is not None:

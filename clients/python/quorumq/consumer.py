@@ -16,6 +16,7 @@ from quorumq.adaptive_window import WINDOW_MAX, AdaptiveWindow
 from quorumq.admin import Admin
 from quorumq.arguments import (
     Duration,
+    check_no_yield,
     check_plain_function,
     check_positive,
     milliseconds,
@@ -239,10 +240,12 @@ class Consumer:
 
         Raises:
             QuorumqError: The consumer cannot continue, as when its subscription was deleted.
-            TypeError: The handler is not an async function.
+            TypeError: The handler is not an async function, or is or returns a generator.
         """
         if not callable(handler):
             raise wrong_type("handler", "an async function", handler)
+        check_no_yield("handler", handler)
+        check_no_yield("on_error", on_error)
         handling = RecordHandling(
             self,
             handler,

@@ -5,8 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
+from contextvars import ContextVar
 from inspect import isawaitable, iscoroutine
-from typing import Protocol, Self
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from typing import Any, Protocol, Self
 
 from quorumq.arguments import check_positive
 from quorumq.consumed import ConsumedRecord
@@ -32,8 +35,44 @@ class RecordSource(Protocol):
     async def __anext__(self) -> ConsumedRecord: ...
 
 
-class _PlainFunction(TypeError):
-    """It has done its work by now, and would do it again with each attempt: so `run` ends."""
+class UnusableHandler(TypeError):
+    """The handler would fail in the same way for every record, so `run` ends."""
+
+
+# The call on a thread that the current worker has stopped waiting for.
+_abandoned_call: ContextVar[Future[Any] | None] = ContextVar("abandoned call", default=None)
+
+
+def check_has_run(result: object) -> None:
+    """Raises UnusableHandler if a handler has returned its work instead of doing it."""
+    if isinstance(result, CoroutineType):
+        result.close()
+        raise UnusableHandler("handler must be a plain function, but returned a coroutine")
+    if isinstance(result, GeneratorType | AsyncGeneratorType):
+        raise UnusableHandler(
+            f"handler must not contain `yield`, but returned the generator {result.__qualname__}"
+        )
+
+
+async def finish(result: object) -> object:
+    """Returns a handler's final result. A decorator may have left its coroutine unawaited."""
+    while isinstance(result, CoroutineType):
+        result = await result
+    check_has_run(result)
+    return result
+
+
+async def wait_for_thread[T](call: Future[T]) -> T:
+    """Returns the result of a handler that runs on a thread.
+
+    A thread cannot be cancelled. After a timeout, its worker therefore waits for it before it
+    takes another record or gives up the key.
+    """
+    try:
+        return await asyncio.wrap_future(call)
+    except asyncio.CancelledError:
+        _abandoned_call.set(call)
+        raise
 
 
 class RecordHandling:
@@ -109,10 +148,13 @@ class RecordHandling:
             with record.process():
                 async with asyncio.timeout(self._timeout_s):
                     await self._call(record)
-        except _PlainFunction:
+        except UnusableHandler:
             raise
         except Exception as error:
             await self._report(record, error)
+            if (call := _abandoned_call.get()) is not None:
+                _abandoned_call.set(None)
+                await asyncio.wait([asyncio.wrap_future(call)])
 
     async def _report(self, record: ConsumedRecord | None, error: Exception) -> None:
         if iscoroutine(result := self._on_error(record, error)):
@@ -124,9 +166,13 @@ class RecordHandling:
         try:
             called = self._handler(record)
             if not isawaitable(called):
-                record.release()
-                raise _PlainFunction(f"the handler must be an async function: {self._handler!r}")
-            await called
+                # It may have done its work, and would do it again with each attempt.
+                raise UnusableHandler(f"the handler must be an async function: {self._handler!r}")
+            if (result := await called) is not None:
+                await finish(result)
+        except UnusableHandler:
+            record.release()
+            raise
         except asyncio.CancelledError as error:
             worker = asyncio.current_task()
             if worker is None or worker.cancelling():

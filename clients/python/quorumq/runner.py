@@ -13,15 +13,16 @@ from types import FrameType
 from typing import Any
 
 from quorumq.arguments import Duration, check_positive, seconds
+from quorumq.body_types import InvalidBody
 from quorumq.client import Client
 from quorumq.consumed import ConsumedRecord
 from quorumq.consumer import Consumer
 from quorumq.errors import RecordTooLarge
-from quorumq.handling import ErrorHandler
+from quorumq.handling import ErrorHandler, UnusableHandler
 from quorumq.requests import asks_for_reply
 from quorumq.tasks import Tasks
 from quorumq.typed_handler import TypedHandler
-from quorumq.values import InvalidBody, encode_value
+from quorumq.values import encode_value
 
 # With the default shutdown timeout, this fits into the 30 seconds that Kubernetes grants.
 CLOSE_TIMEOUT_MS = 4_000
@@ -81,7 +82,8 @@ class Runner:
         for `str`, and as validated JSON for other types, which needs the extra `json`. A record
         with an invalid body is dead-lettered at once. Others are settled as by `Consumer.run`.
 
-        A plain function runs on a thread, and so cannot take a `ConsumedRecord`.
+        A plain function runs on a thread, and so cannot take a `ConsumedRecord`. After
+        `max_processing_ms`, it still counts as running, and keeps its key, until it returns.
 
         Args:
             concurrency, per_key: As in `Consumer.run`.
@@ -206,6 +208,8 @@ async def _answer(client: Client, handler: TypedHandler, record: ConsumedRecord)
         return
     try:
         body = encode_value(await _handle(handler, record))
+    except UnusableHandler:
+        raise  # The request stays in the queue.
     except Exception as error:
         await _refuse(client, record, error)
         raise

@@ -5,29 +5,14 @@ JSON is the work of Pydantic, which is optional, and is imported only when a val
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
 from functools import cache
-from types import ModuleType, NoneType
-from typing import (
-    Annotated,
-    Any,
-    Literal,
-    LiteralString,
-    NewType,
-    TypeVar,
-    Union,
-    get_args,
-    get_origin,
-)
+from types import ModuleType
+from typing import Any
 
 from quorumq.arguments import ArgumentTypeError
+from quorumq.body_types import Decoder, InvalidBody, is_alias, text_of
 
 Value = object  # bytes, str, None, or anything that Pydantic can write as JSON and read back
-Decoder = Callable[[bytes | None], object]
-
-
-class InvalidBody(ValueError):
-    """A record's body does not match the annotation of its handler."""
 
 
 def encode_value(value: Value) -> bytes | None:
@@ -48,7 +33,7 @@ def encode_value(value: Value) -> bytes | None:
 def decoder_for(annotation: Any) -> Decoder:
     """Returns the inverse of `encode_value` for a type. The decoder raises InvalidBody."""
     plain = annotation
-    while _is_alias(plain):
+    while is_alias(plain):
         plain = plain.__value__
     if plain == bytes | None:
         return lambda body: body
@@ -60,45 +45,6 @@ def decoder_for(annotation: Any) -> Decoder:
         return lambda body: text_of(_required(body))
     decoder: Decoder = _pydantic_values().validating_decoder(annotation)
     return decoder
-
-
-def alternatives(annotation: Any) -> Iterator[Any]:
-    """Yields the members of a union, or the only type, without aliases and constraints."""
-    origin, parts = get_origin(annotation), get_args(annotation)
-    if origin is Annotated:
-        yield from alternatives(parts[0])
-    elif origin is Literal:
-        yield from map(type, parts)
-    elif origin is Union:
-        for part in parts:
-            yield from alternatives(part)
-    elif _is_alias(origin):
-        arguments = dict(zip(origin.__type_params__, parts, strict=False))
-        for part in alternatives(origin):
-            yield from alternatives(arguments[part]) if part in arguments else (part,)
-    elif _is_alias(annotation):
-        yield from alternatives(annotation.__value__)
-    elif isinstance(annotation, NewType):
-        yield from alternatives(annotation.__supertype__)
-    elif isinstance(annotation, TypeVar) and annotation.__bound__:
-        yield from alternatives(annotation.__bound__)
-    elif annotation is LiteralString:
-        yield str
-    else:
-        yield NoneType if annotation is None else origin or annotation
-
-
-def _is_alias(annotation: Any) -> bool:
-    """Also recognizes the class of the same name in typing_extensions."""
-    return type(annotation).__name__ == "TypeAliasType"
-
-
-def text_of(body: bytes | None) -> str | None:
-    """Decodes a body as UTF-8. Raises InvalidBody."""
-    try:
-        return None if body is None else body.decode()
-    except UnicodeDecodeError as error:
-        raise InvalidBody(f"body: invalid UTF-8 at byte {error.start}") from None
 
 
 def _required(body: bytes | None) -> bytes:

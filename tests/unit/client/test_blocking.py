@@ -385,12 +385,47 @@ def test_settled_waits_for_the_outcome(client: BlockingClient) -> None:
         assert record.held.left == 0
 
 
-def test_an_async_handler_is_rejected_and_its_record_kept(client: BlockingClient) -> None:
+def yielding(_record: object) -> Iterator[None]:
+    yield
+
+
+@pytest.mark.parametrize(
+    ("handler", "text"),
+    [
+        (lambda _record: asyncio.sleep(0), "plain function"),
+        (yielding, "yield"),
+        (lambda record: yielding(record), "yield"),
+    ],
+)
+def test_a_handler_that_does_not_run_is_rejected_and_its_record_kept(
+    client: BlockingClient, handler: Any, text: str
+) -> None:
     produce(client, 1)
-    with client.consumer("t", "q") as consumer, pytest.raises(TypeError, match="plain function"):
-        consumer.run(lambda _record: asyncio.sleep(0))
+    with client.consumer("t", "q") as consumer, pytest.raises(TypeError, match=text):
+        consumer.run(handler)
     (pulled,) = client.pull("t", "q")
     assert pulled.failed_attempts == 0
+
+
+def test_a_handler_that_timed_out_keeps_its_key(client: BlockingClient) -> None:
+    client.admin.create_subscription("t", "quick", kind="queue", retry_delay_ms=1)
+    client.send("t", b"job", key=b"key")
+    may_end = threading.Event()
+    events: list[str] = []
+
+    def handle(_record: object) -> None:
+        events.append("start")
+        may_end.wait(10)
+        events.append("end")
+        consumer.stop()
+
+    def end_later(_record: object, _error: Exception) -> None:
+        threading.Timer(0.1, may_end.set).start()  # Meanwhile, the retry must not start.
+
+    with client.consumer("t", "quick", max_processing_ms=50) as consumer:
+        consumer.run(handle, concurrency=3, on_error=end_later)
+    assert may_end.is_set()
+    assert events[:2] == ["start", "end"]
 
 
 def test_the_admin_timeout_reaches_the_calls(client: BlockingClient) -> None:

@@ -8,13 +8,16 @@ import threading
 from dataclasses import dataclass
 from datetime import date
 from enum import StrEnum
+from functools import partial, wraps
 from typing import Annotated, Literal
 
 import pytest
 from pydantic import BaseModel, Field
 
 from quorumq import ConsumedRecord, Record, Runner, errors
+from quorumq.requests import CORRELATION_ID, REPLY_TO
 from quorumq.testing import MemoryBroker
+from quorumq.typed_handler import TypedHandler
 from quorumq.values import InvalidBody, decoder_for, encode_value
 
 
@@ -150,6 +153,142 @@ async def test_a_missing_subscription_ends_the_run(client):
         runner.handler("a", subscription)(lambda body: None)
     with pytest.raises(errors.NotFound):
         await runner.run(client)
+
+
+def plain_generator(body):
+    yield
+
+
+async def async_generator(body):
+    yield
+
+
+def behind_plain(function):
+    return wraps(function)(lambda body: function(body))
+
+
+def behind_async(function):
+    @wraps(function)
+    async def wrapper(body):
+        return function(body)
+
+    return wrapper
+
+
+class Yielding:
+    async def __call__(self, body):
+        yield
+
+
+@pytest.mark.parametrize("handler", [plain_generator, partial(async_generator)])
+async def test_a_handler_with_yield_is_refused(client, handler):
+    with pytest.raises(TypeError, match="yield"):
+        Runner().handler("a", "q")(handler)
+    async with client.consumer("a", "q") as consumer:
+        with pytest.raises(TypeError, match="yield"):
+            await consumer.run(handler)
+
+
+HIDDEN_GENERATORS = [
+    behind_plain(plain_generator),
+    behind_async(async_generator),
+    behind_async(behind_async(plain_generator)),
+    Yielding(),
+]
+
+
+@pytest.mark.parametrize("handler", HIDDEN_GENERATORS)
+async def test_a_hidden_generator_ends_the_run_and_its_record_stays(client, handler):
+    runner = Runner()
+    runner.handler("a", "q")(handler)
+    for topic in ("a", "b"):
+        await client.send(topic, b"job")
+    with pytest.raises(TypeError, match="yield"):
+        await runner.run(client)
+    async with client.consumer("b", "q") as consumer:
+        with pytest.raises(TypeError, match="handler must"):
+            await consumer.run(handler)
+    for topic in ("a", "b"):
+        assert [kept.failed_attempts for kept in await client.pull(topic, "q")] == [0]
+
+
+async def test_a_request_is_not_answered_with_a_generator(client):
+    runner = Runner()
+    runner.handler("a", "q", replies=True)(Yielding())
+    await client.send("a", b"job", headers=[(REPLY_TO, "b"), (CORRELATION_ID, "1")])
+    with pytest.raises(TypeError, match="yield"):
+        await runner.run(client)
+    assert (len(await client.pull("a", "q")), await client.pull("b", "q")) == (1, [])
+
+
+async def test_a_coroutine_that_a_decorator_has_not_awaited_is_run(client):
+    runner, consumer, ran = Runner(), client.consumer("b", "q"), []
+
+    @runner.handler("a", "q")
+    @behind_async
+    async def handle(body):
+        ran.append(body)
+        (consumer if ran[1:] else runner).stop()
+
+    for topic in ("a", "b"):
+        await client.send(topic, b"job")
+    async with asyncio.timeout(10):
+        await runner.run(client)
+        async with consumer:
+            await consumer.run(handle)
+    assert len(ran) == 2
+
+
+ANNOTATED_HANDLERS = """
+import functools, quorumq
+type Job = quorumq.Record
+
+async def function(ids: list["int"], job: Job, tax: Absent | None = 0, **more: absent.X) -> Absent:
+    return ids, job.offset
+
+class Handler:
+    def __call__(self, ids: list[int], job: Job, *, tax: Absent = None) -> Absent[int]:
+        return ids, job.offset
+
+handlers = [function, functools.partial(function), Handler(), Handler().__call__]
+
+def needs_the_name(body: list[Absent] = ()): ...
+"""
+
+
+@pytest.mark.parametrize("first_line", ["", "from __future__ import annotations"])
+async def test_only_the_annotations_that_are_used_must_exist(client, first_line):
+    module = {}
+    exec(first_line + ANNOTATED_HANDLERS, module)
+    await client.send("a", [7])
+    async with client.consumer("a", "q") as consumer:
+        record = await anext(consumer)
+    for handler in map(TypedHandler, module["handlers"]):
+        assert await handler.call(handler.bind(record)) == ([7], 0)
+    with pytest.raises(TypeError, match=r"annotation of body at run time.*Absent"):
+        TypedHandler(module["needs_the_name"])
+
+
+@pytest.mark.parametrize(("concurrency", "key"), [(1, None), (3, b"key")])
+async def test_a_thread_that_timed_out_keeps_its_place_and_its_key(client, concurrency, key):
+    runner, may_end, events = Runner(), threading.Event(), []
+
+    @runner.handler("a", "q", concurrency=concurrency, max_processing_ms=50)
+    def export(record: Record):
+        events.append("start")
+        may_end.wait(10)
+        events.append("end")
+        runner.stop()
+
+    def end_later(_record, error):
+        # Meanwhile, the retry arrives and must not start.
+        events.append(type(error).__name__)
+        asyncio.get_running_loop().call_later(0.1, may_end.set)
+
+    await client.send("a", b"job", key=key)
+    await runner.run(client, on_error=end_later)
+    assert [event for event in events if event != "TimeoutError"][:2] == ["start", "end"]
+    assert "TimeoutError" in events
 
 
 STUCK_THREAD = """

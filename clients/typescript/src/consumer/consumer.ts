@@ -78,7 +78,8 @@ export class Consumer implements AsyncIterable<ConsumedRecord>, AsyncDisposable 
 
   /**
    * Calls `handler` for every record. It resolves when the consumer has stopped and the last handler has finished, and
-   * rejects if the consumer cannot continue. Failures of the handler and transient errors are logged.
+   * rejects if the consumer cannot continue or the handler returns a generator. Failures of the handler and transient
+   * errors are logged.
    */
   async run(handler: Handler, { concurrency = 1, signal }: RunOptions = {}): Promise<void> {
     if (typeof handler !== "function") throw new TypeError("handler must be a function");

@@ -1,3 +1,4 @@
+import { types } from "node:util";
 import { Deque } from "../deque.js";
 import { expected, messageOf } from "../failures.js";
 import { Condition, now, Pacer } from "../waiting.js";
@@ -21,6 +22,8 @@ export class HandlerPool {
   readonly #finished = new Condition();
   readonly #pacer = new Pacer();
   #workers = 0;
+  /** Set if the handler cannot process any record. */
+  #mistake: TypeError | undefined;
 
   constructor(
     private readonly subscriber: Subscriber,
@@ -38,6 +41,7 @@ export class HandlerPool {
     } finally {
       while (this.#workers > 0) await this.#finished.wait();
     }
+    if (this.#mistake) throw this.#mistake;
   }
 
   /** Gives back the records that wait for their key. */
@@ -88,12 +92,13 @@ export class HandlerPool {
     this.#running.add(controller);
     try {
       // Node.js creates a controller's signal on first use, which most handlers never make.
-      await this.handler(record, {
+      const result = await this.handler(record, {
         get signal() {
           return controller.signal;
         },
       });
-      record.ack();
+      if (types.isGeneratorObject(result)) this.#refuseGenerator(record);
+      else record.ack();
     } catch (error) {
       record.retry({ reason: messageOf(error) });
       const detail = (error instanceof Error && error.stack) || messageOf(error);
@@ -104,5 +109,12 @@ export class HandlerPool {
       clearTimeout(timer);
       this.#running.delete(controller);
     }
+  }
+
+  /** Calling a generator function runs none of its code, so the record has not been processed. */
+  #refuseGenerator(record: ConsumedRecord): void {
+    this.#mistake = new TypeError("handler must not be a generator function, or return a generator");
+    this.subscriber.stop();
+    record.release();
   }
 }
