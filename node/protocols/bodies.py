@@ -7,11 +7,13 @@ Adapters compute lengths and checksums when they deliver. The type of a body, ho
 from __future__ import annotations
 
 import json
+import re
 
 from google.protobuf.message import DecodeError
 
 from node.api.records import WireProtocol
 from node.base.filters.jms_fields import read_fields
+from node.base.filters.json_body import is_quick_to_parse, may_have_fields, syntax_problem
 from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations.message import BodyType
 from node.protocols.amqp10.conversion import stored
@@ -21,13 +23,13 @@ from node.v1.mqtt_record_pb2 import MqttRecordDetails
 from quorumq.v1.records_pb2 import Record
 
 _NOT_TEXT = "the message is a text, so its new body must be UTF-8"
+_JSON_TYPE = re.compile(rb"\s*(?:(?:application|text)/json|[^;]*\+json)\s*(?:;|$)", re.IGNORECASE)
 
 
 def replacement_of(record: Record, value: bytes) -> Record:
     """Returns the fields that change if the record gets this body. Raises RequestRefused."""
     replacement = Record(value=value, protocol_data=record.protocol_data)
-    if _is_declared_json(record) and _is_json(record.value) and not _is_json(value):
-        raise _misfit("the message's content type is JSON, and its new body is not valid JSON")
+    _check_json(record, value)
     match record.protocol_data[:1]:
         case WireProtocol.JMS.value:
             _check_jms(record, value)
@@ -40,6 +42,36 @@ def replacement_of(record: Record, value: bytes) -> Record:
         case WireProtocol.REDIS.value if not fits_its_form(replacement):
             raise _misfit("the fields of this Redis entry must be a JSON object of strings")
     return replacement
+
+
+def _check_json(record: Record, value: bytes) -> None:
+    """Refuses a body that a JSON parser could reject although it would accept the original."""
+    if (problem := syntax_problem(value)) is None:
+        return
+    original = record.value
+    encoding = json.detect_encoding(value)
+    if encoding != "utf-8" and _is_json(value):
+        # Windows tools add a byte order mark, or convert to UTF-16, without being asked. The
+        # original need not be valid JSON here, because that may be what is being corrected.
+        if stored.is_text(original):
+            raise _misfit(f"the new body is JSON in {encoding}; save it as UTF-8 without a BOM")
+    elif _holds_json(record) and not (_has_extensions(original) and _is_json(value)):
+        raise _misfit(f"the message is JSON, and its new body is not valid JSON: {problem}")
+
+
+def _holds_json(record: Record) -> bool:
+    """Without a content type, a body such as `17` may be a text. With one, it may be compressed."""
+    body = record.value
+    if _is_declared_json(record) and stored.is_text(body):
+        return True
+    if not is_quick_to_parse(body):
+        return may_have_fields(body)
+    return (_is_declared_json(record) or may_have_fields(body)) and _is_json(body)
+
+
+def _has_extensions(body: bytes) -> bool:
+    """Returns whether a body has what only some parsers accept, such as NaN."""
+    return is_quick_to_parse(body) and syntax_problem(body) is not None and _is_json(body)
 
 
 def _check_jms(record: Record, value: bytes) -> None:
@@ -75,7 +107,7 @@ def _is_mqtt_text(record: Record) -> bool:
 
 def _is_declared_json(record: Record) -> bool:
     types = (header.value for header in record.headers if header.name == "content-type")
-    return next(types, b"").startswith(b"application/json")
+    return _JSON_TYPE.match(next(types, b"")) is not None
 
 
 def _is_json(value: bytes) -> bool:

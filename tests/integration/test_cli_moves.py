@@ -19,13 +19,13 @@ async def test_a_waiting_record_is_corrected_and_others_are_moved(single_node, t
         for number in range(4):
             await client.send(topic, b'{"id":%d}' % number)
         replace = ("record", "replace", topic, "queue", "0:1", "--value-file", "-")
-        for body, code in (b"", failures.USAGE), (b"new", failures.OK), (b"x", failures.NOT_FOUND):
+        for body, code in (b"", failures.USAGE), (b"[]", failures.OK), (b"{}", failures.NOT_FOUND):
             assert (await quorumq(single_node, *replace, given=body)).code == code
         move = ("-o", "json", "record", "move", topic, "queue", "--to", slow, "queue")
         assert (await quorumq(single_node, *move)).code == failures.USAGE
         for chosen in ("--filter", "body.id == 3"), ("0:2",), ("--count", "1"), ("--all",):
             assert (await quorumq(single_node, *move, *chosen)).json["steps_done"] == 1
-        assert await backlog(client, slow) == [b'{"id":3}', b'{"id":2}', b'{"id":0}', b"new"]
+        assert await backlog(client, slow) == [b'{"id":3}', b'{"id":2}', b'{"id":0}', b"[]"]
 
 
 async def test_a_queue_needs_only_its_name_and_a_result_takes_one_line(single_node, topic):

@@ -35,6 +35,15 @@ def may_have_fields(data: bytes) -> bool:
     return _START.match(data) is not None
 
 
+def syntax_problem(data: bytes) -> str | None:
+    """Returns why a body is not JSON as RFC 8259 defines it, or None if it is."""
+    try:
+        orjson.loads(data)
+    except orjson.JSONDecodeError as error:
+        return str(error)
+    return None
+
+
 class JsonBody:
     """Parses a body, which may be any bytes."""
 

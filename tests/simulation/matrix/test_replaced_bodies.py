@@ -1,6 +1,7 @@
 """Tests that a message of any protocol reaches consumers of every protocol with its new body."""
 
 import asyncio
+import zlib
 
 import pytest
 
@@ -45,6 +46,10 @@ def jms(body_type):
     return record
 
 
+def typed(value, content_type=b"application/json"):
+    return Record(value=value, headers=[{"name": "content-type", "value": content_type}])
+
+
 def amqp10(form):
     return Record(value=b"old", protocol_data=stored.PROTOCOL + form)
 
@@ -59,16 +64,39 @@ def amqp10(form):
         (amqp10(stored.COPIED_FORM), b"plain", "other sections"),
         (Record(protocol_data=b"\x01\x01" + bytes(16)), b"", "cannot be empty"),
         (Record(value=b'{"a":"b"}', protocol_data=b"\x04J"), b'{"a":1}', "object of strings"),
-        (
-            Record(value=b"[]", headers=[{"name": "content-type", "value": b"application/json"}]),
-            b"[1,",
-            "not valid JSON",
-        ),
+        (typed(b"[]"), b"[1,", "not valid JSON"),
+        (typed(b"[1,"), b"[1,,", "not valid JSON"),
+        (typed(b"7", b"Application/CloudEvents+JSON; charset=utf-8"), b"x", "not valid JSON"),
+        (typed(b"[]"), b"[NaN]", "not valid JSON"),
+        (typed(b"[]"), "[]".encode("utf-8-sig"), "without a BOM"),
+        (typed(b"[NaN]"), '["é"]'.encode("cp1252"), "not valid JSON"),
+        (Record(value=b"{}"), b'{"a":1,}', "not valid JSON: .* column"),
+        (Record(value=b"[%b0]" % (b"0," * 600_000)), b"[1,", "not valid JSON"),
+        (Record(value=b"{}"), "{}".encode("utf-16-le"), "JSON in utf-16-le"),
+        (Record(value=b'{"broken":'), "{}".encode("utf-16"), "JSON in utf-16"),
+        (Record(value=b"17"), "18".encode("utf-8-sig"), "without a BOM"),
     ],
 )
 def test_a_body_that_consumers_could_not_decode_is_refused(record, value, text):
     with pytest.raises(RequestRefused, match=text):
         replacement_of(record, value)
+
+
+@pytest.mark.parametrize(
+    ("record", "value"),
+    [
+        (typed(b"[1,"), b'["\xc3\xa9", %d]\r\n' % 10**30),
+        (typed(b"[NaN]"), b"[NaN, 1]"),
+        (typed("[]".encode("utf-8-sig")), b"[]"),
+        (typed("[]".encode("utf-16")), "[1]".encode("utf-16")),
+        (typed(zlib.compress(b"[]")), zlib.compress(b"[1]")),
+        (typed(b"1\n2\n", b"application/jsonl"), b"1\n3\n"),
+        (Record(value=b"[INFO] started"), b"[INFO] stopped"),
+        (Record(value=b"17"), b"17a"),
+    ],
+)
+def test_a_body_in_the_format_of_the_original_is_accepted(record, value):
+    assert replacement_of(record, value).value == value
 
 
 def test_a_body_keeps_its_type():
