@@ -6,8 +6,8 @@ therefore stored in a separate file, the mark, after each flush and before any a
 
 The mark is memory-mapped. A store into the shared page survives the process and needs no system
 call, so the writer thread does not release the GIL a second time per flush. The file is synced at
-most once a second. After a power failure the mark may lag, but it is never ahead, because the flush
-precedes it.
+most once a second, and less often on a slow disk, because the next flush waits for that. After a
+power failure the mark may lag, but it is never ahead, because the flush precedes it.
 
 Two slots are written alternately. Each has its own sector and CRC, so a torn write damages only
 one.
@@ -37,6 +37,7 @@ from node.base.system_calls import flush_data
 _log = logging.getLogger(__name__)
 
 _MARK_SYNC_INTERVAL_S = 1.0
+_MARK_SYNC_INTERVAL_FLUSHES = 10  # the same in flush times, if that is longer
 _CLOSE_TIMEOUT_S = 30.0
 
 # Runs a named I/O operation and returns its error, if any. After the first error it runs nothing,
@@ -130,7 +131,8 @@ class Flusher:
                 self.durable_number = request.number
                 self.statistics.add(now - began)
             _answer(request, failure)
-            if now - mark_synced >= _MARK_SYNC_INTERVAL_S:
+            interval_s = max(_MARK_SYNC_INTERVAL_S, _MARK_SYNC_INTERVAL_FLUSHES * (now - began))
+            if now - mark_synced >= interval_s:
                 mark_synced = now
                 self._flush_started_at = now  # If the disk hangs here, all later flushes wait.
                 self._attempt(self._mark.sync, "sync of the durable mark")
