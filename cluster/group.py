@@ -400,8 +400,10 @@ class Group:
 
     # --- one turn --------------------------------------------------------------------------------
 
-    def collect(self, batch: WriteBatch) -> tuple[list[Message], bool, InstallSnapshot | None]:
-        """Adds the core's pending writes to `batch`.
+    def collect(
+        self, batch: WriteBatch, may_write: bool = True
+    ) -> tuple[list[Message], bool, InstallSnapshot | None]:
+        """Adds the core's pending writes to `batch`, or without `may_write` leaves them pending.
 
         Returns the messages that may be sent immediately, whether this group needs an fsync of the
         batch, and the checkpoint to fetch, if any.
@@ -412,7 +414,7 @@ class Group:
             self._proposals.append_merged()
         if not self.core.has_output:
             return [], False, None
-        ready = self.core.ready()
+        ready = self.core.ready(may_write)
         if ready.entries:
             self.log.append(batch, ready.entries)
         if (hard := ready.hard_state) is not None:

@@ -32,11 +32,11 @@ class GroupClocks:
         self._unchecked_by_node: dict[int, list[int]] = {}
         self._unprobed: list[int] = []  # groups that remain in this round of probes
 
-    def tick(self, group: Group) -> bool:
+    def tick(self, group: Group, write_ticks: int) -> bool:
         """Advances a group's timers and returns whether it now has work for a turn."""
         core = group.core
         before = (core.term, core.leader_id, core.role)
-        core.tick()
+        core.tick(write_ticks)
         if core.has_work or before != (core.term, core.leader_id, core.role):
             return True
         if core.quiesced:

@@ -6,9 +6,10 @@ batch durable, where an fsync per group would not scale to many partitions.
 
 While a flush is in progress, turns only apply committed entries, and new work waits for the next
 batch. Batches therefore grow with the load. A leader whose disk hangs stops sending, so the other
-replicas replace it (see also disk_health.py). There is one exception: a node with CPU to spare
+replicas replace it (see also disk_health.py). There are two exceptions. A node with CPU to spare
 sends new proposals to the followers once during each flush, so that their flush does not have to
-follow its own.
+follow its own. And if the disks of most nodes are slow, only writes wait for the next batch,
+because a late heartbeat would replace the leader with one that is no faster.
 
     messages, proposals --> _want(group) --> turn: collect -> send -> apply -> write -> flush
                                    ^                                                     |
@@ -385,7 +386,7 @@ class Host:
         if len(wanted) > _PRIORITIZE_ABOVE_GROUPS:
             wanted = dict(sorted(wanted.items(), key=_priority))
         must_sync, room = False, self.options.turn_bytes_max
-        if not self._flushing:
+        if not self._flushing or self.disk.is_slow_like_others:
             must_sync = self._run_for_groups(wanted, self._collect, turn, False, room)
         elif sends_early:
             self._may_send_early = False
@@ -462,12 +463,14 @@ class Host:
         """Collects a group's writes and messages. Returns whether the batch needs an fsync."""
         if group.core.configuration.learners:
             self._laggards.notice(group)
-        messages, must_sync, install = group.collect(batch)
+        may_write = not self._flushing
+        messages, must_sync, install = group.collect(batch, may_write)
         if messages:
             self._outbox.post(group, messages)
         if install is not None:
             self._fetcher.fetch(group)
-        self._collected.append(group)
+        if may_write:
+            self._collected.append(group)
         return must_sync
 
     def _post_appends(self, group: Group, _batch: TurnBatch, _must_sync: bool) -> bool:
@@ -618,7 +621,7 @@ class Host:
             self._open_bytes += ROW_BYTES
         if self._ticks % _LAGGARD_TICKS == 0:
             self._laggards.notice(group)
-        if self._clocks.tick(group):
+        if self._clocks.tick(group, self.disk.write_ticks(group.core.configuration)):
             self._pending_groups[group.group_id] = group
 
     # --- Receiver --------------------------------------------------------------------------------

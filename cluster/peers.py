@@ -134,12 +134,17 @@ class Peers:
         states = self._nodes.values()
         return [one.flush_ms for one in states if one.alive and one.flush_ms is not None]
 
-    def majority_flush_ms(self) -> int | None:
-        """Returns the time in which a majority of all machines flush, without the help of this one.
-        Returns None if too few are alive. A machine is as slow as its slowest worker."""
+    def flush_ms_of(self, node_id: int) -> int | None:
+        """Returns the flush time that a peer has reported, or None if it is down."""
+        state = self._nodes.get(node_id)
+        return state.flush_ms if state is not None and state.alive else None
+
+    def majority_flush_ms(self, own_ms: int | None = None) -> int | None:
+        """Returns the time in which a majority of all machines flush, or None if too few are alive.
+        This one helps only if `own_ms` is given. A machine is as slow as its slowest worker."""
         here = self.machines.get(OWN, self.node_id)
         machines = {here}
-        times_ms: dict[int, int] = {}
+        times_ms = {} if own_ms is None else {here: own_ms}
         for node_id, state in self._nodes.items():
             machine = self.machines.get(node_id, node_id)
             machines.add(machine)

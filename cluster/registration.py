@@ -72,7 +72,7 @@ class Registration:
         )
         registration = c.RegisterMember(member=self._me)
         while True:
-            reply = await self._propose(registration, timeout_ms=int(_REGISTER_TIMEOUT_S * 1000))
+            reply = await self._propose(registration, timeout_ms=int(self._timeout_s() * 1000))
             if reply is None:
                 reply = await self._register_through_peers(registration)
             if reply is not None:
@@ -107,6 +107,9 @@ class Registration:
             except TimeoutError:
                 self._end_if_refused(await self._register_through_peers(registration))
 
+    def _timeout_s(self) -> float:
+        return self._host.disk.allowing_for_writes(_REGISTER_TIMEOUT_S)
+
     def _end_if_refused(self, reply: c.CatalogReply | None) -> None:
         if not isinstance(reply, c.CatalogRefused):
             return
@@ -136,7 +139,7 @@ class Registration:
         for node_id in self._host.peers.nodes:
             try:
                 return await self._host.calls.ask(
-                    node_id, REGISTER, registration, timeout_s=_REGISTER_TIMEOUT_S
+                    node_id, REGISTER, registration, timeout_s=self._timeout_s()
                 )
             except PeerError as error:
                 if error.code == "WRONG_CLUSTER" and not is_from_empty_node(error):

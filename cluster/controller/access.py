@@ -102,9 +102,7 @@ class ControllerAccess:
                     async with asyncio.timeout(left):
                         await self.await_served_version()
                     continue
-                reply = await self._send_to_leader(
-                    known[0], command, min(left, _ATTEMPT_MS_MAX / 1000)
-                )
+                reply = await self._send_to_leader(known[0], command, min(left, self._attempt_s()))
                 if (
                     isinstance(reply, c.CatalogRefused)
                     and reply.reason == c.CatalogReason.MEMBER_GONE
@@ -122,10 +120,13 @@ class ControllerAccess:
 
     async def ask_leader(self, command: c.CatalogCommand) -> c.CatalogReply:
         """Sends a command once, and does not wait for the local catalog. Raises PeerError."""
-        timeout_s = _ATTEMPT_MS_MAX / 1000
+        timeout_s = self._attempt_s()
         return await self._host.calls.ask(
             self.leader_node, self._propose_method, command, timeout_s=timeout_s
         )
+
+    def _attempt_s(self) -> float:
+        return self._host.disk.allowing_for_writes(_ATTEMPT_MS_MAX / 1000)
 
     async def _send_to_leader(
         self, node_id: int, command: c.CatalogCommand, timeout_s: float

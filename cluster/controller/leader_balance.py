@@ -106,6 +106,8 @@ class LeaderBalance:
 
     async def _round(self) -> bool:
         """Plans and makes transfers. Returns whether the plan was full, so that more may remain."""
+        if self._host.disk.are_most_slow:
+            return False  # Each transfer would stop a partition for several writes.
         usable = self._usable()
         if not self._machine.is_leader or not (self._changed or usable != self._usable_before):
             return False

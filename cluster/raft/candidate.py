@@ -133,5 +133,8 @@ def on_request_vote_reply(state: RaftState, message: RequestVoteReply) -> None:
 
 def tick(state: RaftState) -> None:
     state.election_elapsed += 1
-    if state.election_elapsed >= state.election_timeout:
+    timeout = state.election_timeout
+    if state.role is Role.CANDIDATE:
+        timeout = state.allowing_for_votes(timeout)
+    if state.election_elapsed >= timeout:
         campaign(state)

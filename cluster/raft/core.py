@@ -270,9 +270,13 @@ class RaftCore(RaftState):
 
     # --- events ----------------------------------------------------------------------------------
 
-    def tick(self) -> None:
+    def tick(self, write_ticks: int = 0) -> None:
+        """`write_ticks` is how long this replica and a quorum currently need to make a write
+        durable. It lengthens only the timeouts that wait for writes, and so not a leader's lease.
+        """
         if self.quiesced:
             return
+        self.write_ticks = write_ticks
         if self.role is Role.LEADER:
             leader.tick(self)
         elif self.role is Role.FOLLOWER:
@@ -397,15 +401,24 @@ class RaftCore(RaftState):
 
     # --- output ----------------------------------------------------------------------------------
 
-    def ready(self) -> Ready:
+    def ready(self, may_write: bool = True) -> Ready:
         """Returns and clears the pending output. The store must receive its `entries` before the
-        core is called again."""
+        core is called again.
+
+        Without `may_write`, the writes and the messages that wait for them stay for a later Ready.
+        """
         log = self.log
         self._ready_number += 1
         reads = [] if self.leadership is None else leader.collect(self, self.leadership)
         hard_state = install = None
         hard = (self.term, self.voted_for)
-        if hard != self._emitted_hard_state or log.unstable:
+        entries: list[Entry] = []
+        after_sync: list[Message] = []
+        must_write = hard != self._emitted_hard_state or log.unstable
+        if may_write or not must_write:
+            after_sync, self.after_sync = self.after_sync, []
+        if may_write and must_write:
+            entries = log.hand_over(self._ready_number)
             # Writing the commit index with entries costs nothing and speeds up a restart.
             hard_state = HardState(self.term, self.voted_for, log.commit_index)
             self._emitted_hard_state = hard
@@ -414,15 +427,15 @@ class RaftCore(RaftState):
         ready = Ready(
             self._ready_number,
             self.term,
-            log.hand_over(self._ready_number) if log.unstable else [],
+            entries,
             hard_state,
             self.outbox,
-            self.after_sync,
+            after_sync,
             reads,
             self.failed_reads,
             install,
         )
-        self.outbox, self.after_sync, self.failed_reads = [], [], []
+        self.outbox, self.failed_reads = [], []
         return ready
 
     def take_appends(self) -> list[Message]:

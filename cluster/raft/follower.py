@@ -21,7 +21,10 @@ from cluster.raft.state import RaftState, Role
 
 def tick(state: RaftState) -> None:
     state.election_elapsed += 1
-    if state.election_elapsed < state.election_timeout:
+    timeout = state.election_timeout
+    if not state.leader_id and state.has_just_voted and not state.is_away(state.voted_for):
+        timeout = state.allowing_for_votes(timeout)
+    if state.election_elapsed < timeout:
         return
     if state.is_promotable:
         candidate.campaign(state)
@@ -47,8 +50,11 @@ def on_pre_vote(state: RaftState, message: PreVote) -> None:
         state.is_needed_as_voter = True  # only a candidate that takes it for a voter asks a learner
     if state.leadership is not None:
         leader.assert_leadership(state)
-    term = message.term if granted else state.term
-    state.after_sync.append(PreVoteReply(state.replica_id, message.sender, term, granted))
+    if granted:
+        # It promises nothing. If it waited for a slow disk, the next voter would campaign as well.
+        state.outbox.append(PreVoteReply(state.replica_id, message.sender, message.term, True))
+    else:
+        state.after_sync.append(PreVoteReply(state.replica_id, message.sender, state.term, False))
 
 
 def on_request_vote(state: RaftState, message: RequestVote) -> None:
@@ -59,6 +65,7 @@ def on_request_vote(state: RaftState, message: RequestVote) -> None:
     )
     if granted:
         state.voted_for = message.sender
+        state.has_just_voted = True
         state.election_elapsed = 0
     state.after_sync.append(RequestVoteReply(state.replica_id, message.sender, state.term, granted))
 

@@ -178,14 +178,10 @@ def tick(state: RaftState) -> None:
             return
     if lead.transferee:
         lead.transfer_elapsed += 1
-        if lead.transfer_elapsed >= state.options.election_ticks:
+        if lead.transfer_elapsed >= state.allowing_for_votes(state.options.election_ticks):
             lead.transferee = 0  # the transfer timed out, so resume accepting proposals
     if state.election_elapsed % state.options.heartbeat_ticks == 0:
-        if state.log.commit_index >= lead.first_index_of_term:
-            lead.previous_commit_sample = lead.commit_sample
-            lead.commit_sample = state.log.commit_index
-        for progress in lead.progress.values():
-            progress.watch()
+        _sample(state, lead)
     lead.ticks += 1
     if lead.ticks % (_LAG_ELECTION_TIMEOUTS * state.options.election_ticks) == 0:
         lead.previous_lag_sample = lead.lag_sample
@@ -194,6 +190,18 @@ def tick(state: RaftState) -> None:
     lead.heartbeat_elapsed += 1
     if lead.heartbeat_elapsed >= state.options.heartbeat_ticks:
         _send_heartbeats(state)
+
+
+def _sample(state: RaftState, lead: LeaderState) -> None:
+    """Notes the progress of the replicas, unless their disks have had no time to make any."""
+    if lead.ticks - lead.sampled_at_tick < state.write_ticks:
+        return
+    lead.sampled_at_tick = lead.ticks
+    if state.log.commit_index >= lead.first_index_of_term:
+        lead.previous_commit_sample = lead.commit_sample
+        lead.commit_sample = state.log.commit_index
+    for progress in lead.progress.values():
+        progress.watch()
 
 
 def _check_quorum(state: RaftState) -> bool:
@@ -216,7 +224,7 @@ def _check_quorum(state: RaftState) -> bool:
 
 
 def is_in_sync(state: RaftState, replica_id: int) -> bool:
-    """Returns whether a replica has everything that was committed one to two heartbeats ago.
+    """Returns whether a replica has everything that was committed one to two samples ago.
 
     The current commit index would be too strict: under load a healthy replica is behind it half of
     the time.

@@ -115,7 +115,7 @@ class Progress:
         self.stalled = False
 
     def watch(self) -> None:
-        """Samples the progress once per heartbeat interval to detect lost appends.
+        """Samples the progress once per heartbeat interval or write, to detect lost appends.
 
         The replica is `stalled` if entries were in flight for a whole interval and none was
         acknowledged. A shorter delay is normal: a follower answers heartbeats immediately, but

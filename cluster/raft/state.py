@@ -86,12 +86,13 @@ class LeaderState:
     def __init__(self, first_index_of_term: int) -> None:
         self.first_index_of_term = first_index_of_term  # the no-op, which must commit first
         self.progress: dict[int, Progress] = {}
-        # The commit index at the last two heartbeat intervals. A replica below the older sample is
-        # not in sync. Initially that means a replica without the no-op.
+        # The commit index at the last two calls of `leader._sample`. A replica below the older
+        # sample is not in sync. Initially that means a replica without the no-op.
         self.commit_sample = self.previous_commit_sample = first_index_of_term
         # The same over a much longer interval. A replica below the older sample has stayed behind.
         self.lag_sample = self.previous_lag_sample = 0
         self.ticks = 0
+        self.sampled_at_tick = 0
         self.uncommitted: deque[tuple[int, int]] = deque()  # (index, data bytes)
         self.uncommitted_bytes = 0
         self.appended_bytes = 0  # the data of all entries of this term
@@ -138,6 +139,8 @@ class RaftState:
         self.leader_id = 0
         self.election_elapsed = 0
         self.election_timeout = 0
+        self.write_ticks = 0  # how long a quorum's disks need for a write, as of the latest tick
+        self.has_just_voted = False  # It has granted a vote, and has not changed its role since.
         self.quiesced = False
         self.avoids_leadership = False  # if set, it campaigns after all other voters
         self.may_lag = False  # see AppendEntriesReply
@@ -195,6 +198,13 @@ class RaftState:
         shortest = 3 * ticks if self.avoids_leadership else ticks
         self.election_timeout = self.random.randrange(shortest, shortest + ticks)
 
+    def allowing_for_votes(self, ticks: int) -> int:
+        """Lengthens a timeout within which a candidate and then its voters must store their votes.
+
+        It is multiplied, so that the random timeouts of two candidates also differ by more.
+        """
+        return ticks * (1 + 3 * self.write_ticks // self.options.election_ticks)
+
     def wake(self) -> None:
         """Restarts the timers of a quiesced group, on activity or when a node may have failed."""
         if self.quiesced:
@@ -212,6 +222,7 @@ class RaftState:
         self.election_elapsed = 0
         self.quiesced = False
         self.votes = {}
+        self.has_just_voted = False
         self.draw_election_timeout()
 
     def become_follower(self, *, term: int, leader_id: int) -> None:

@@ -137,10 +137,12 @@ class Cluster:
     def touched(self, replica: Replica, *, now: bool = False) -> None:
         if now or self.random.random() >= self.laziness:
             self.settle(replica)
+        elif self.slow_disks:
+            self.settle(replica, may_write=False)
         self.invariants.check(replica)
 
-    def settle(self, replica: Replica) -> None:
-        self._send(replica, replica.drain())
+    def settle(self, replica: Replica, *, may_write: bool = True) -> None:
+        self._send(replica, replica.drain(may_write=may_write))
         for context, index in replica.reads:
             self.invariants.read_answered(context, index)
         replica.reads.clear()
@@ -186,7 +188,7 @@ class Cluster:
     def _tick(self) -> None:
         for replica in self.up():
             if self.random.random() < 0.9:
-                replica.core.tick()
+                replica.core.tick(write_ticks=len(replica.pending) if self.slow_disks else 0)
                 self.touched(replica)
 
     def _sync(self) -> None:

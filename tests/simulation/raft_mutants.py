@@ -77,6 +77,12 @@ MUTANTS = (
         "    state.outbox.append(reply)",
     ),
     Mutant(
+        "answers_before_a_postponed_write",
+        "core",
+        "if may_write or not must_write:",
+        "if True:",
+    ),
+    Mutant(
         "asks_for_votes_before_sync",
         "candidate",
         "        state.after_sync.append(\n            RequestVote(",
@@ -205,7 +211,7 @@ MUTANTS = (
     Mutant(
         "never_gives_up_a_transfer",  # dissertation §3.10
         "leader",
-        "if lead.transfer_elapsed >= state.options.election_ticks:",
+        "if lead.transfer_elapsed >= state.allowing_for_votes(state.options.election_ticks):",
         "if False:",
         scenario="leader_transfer_given_up",
     ),

@@ -247,9 +247,9 @@ class Replica:
         self.failed_reads.clear()
         self.install = None
 
-    def drain(self) -> list[Any]:
+    def drain(self, *, may_write: bool = True) -> list[Any]:
         """One Ready: hand its entries to the log, keep what waits for the disk, return the rest."""
-        ready = self.core.ready()
+        ready = self.core.ready(may_write)
         if ready.hard_state is not None:
             self.log.write(ready.entries, ready.hard_state)
         self.reads += ready.reads

@@ -16,6 +16,7 @@ from node.store.metadata.partition_router import PartitionRouter
 from quorumq.v1 import admin_pb2 as pb
 
 TRANSFER_S = 5.0
+_WRITES_PER_TRANSFER = 4  # the successor's last entries, two votes, and its first entry
 _ATTEMPT_TIMEOUT_S = 1.5  # Raft gives an attempt up after an election timeout
 
 
@@ -36,7 +37,8 @@ class AdminLeaders:
         to_node = request.to_node_id if request.HasField("to_node_id") else None
         if to_node is not None and self.access.catalog.member(to_node) is None:
             raise RequestRefused("NODE_NOT_FOUND", f"the cluster has no node {to_node}")
-        within = Deadline(min(TRANSFER_S, deadline.left_s()))
+        transfer_s = self.cluster.disk.allowing_for_writes(TRANSFER_S, _WRITES_PER_TRANSFER)
+        within = Deadline(min(transfer_s, deadline.left_s()))
         leadership = await self.router.hold(group_id, deadline)
         first_leader_id, _ = leadership
         machine_of = self.access.catalog.machine_of

@@ -39,7 +39,6 @@ from node.base.background.timing import every
 from node.base.consent import counted_ends
 from node.base.counters import NodeCounters
 from node.base.records.batches import batch_of
-from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.delivery.dead_letters.backlog import Browse
 from node.delivery.dead_letters.letters import (
@@ -211,7 +210,7 @@ class Redriver:
 
     async def _send(self, local: LocalReplica, letters: DepartingLetters) -> RequestRefused | None:
         """Stores the letters at their destination, or returns the error that rules it out."""
-        deadline = Deadline(ASK_TIMEOUT_S)
+        deadline = self.router.write_deadline(ASK_TIMEOUT_S)
         catalog = self.router.catalog
         target = catalog.topic_by_id(letters.topic_id)
         if target is None or target.growths or letters.partition >= target.partitions:

@@ -145,7 +145,7 @@ class GroupRowStore:
         """Sends a change for the writer, which expects every failure as NotLeader."""
         try:
             self.check()
-            return await self._change(change, Deadline(_WRITE_TIMEOUT_S))
+            return await self._change(change, self._router.write_deadline(_WRITE_TIMEOUT_S))
         except GroupRefused as refused:
             raise NotLeader(str(refused)) from refused
 

@@ -75,7 +75,9 @@ class AdminSubscriptions:
     ) -> pb.CreateSubscriptionResponse:
         """Creates a subscription. A repeat continues where the first attempt stopped, because
         the position of each partition is set once."""
-        deadline = Deadline.of(call)
+        # Its consecutive writes can take longer than a call without a deadline usually gets.
+        slowness_s = self.router.write_deadline(0).left_s()
+        deadline = Deadline.of(call, wait_ms=round(slowness_s * 1000))
         check_subscription_name(request.name)
         settings.check(request.config, topic=request.topic)
         settings.refuse_declared_fields(request.config, pb.SubscriptionConfig())

@@ -69,9 +69,7 @@ class RoundRunner:
             return True
         if schedule.is_pending:
             is_abandoned = abs(self.time.now_ms() - schedule.planned_at_ms) > PENDING_MS_MAX
-            return await self.service.resolve(
-                schedule, Deadline(_REQUEST_TIMEOUT_S), aborts=is_abandoned
-            )
+            return await self.service.resolve(schedule, self._write_deadline(), aborts=is_abandoned)
         before = schedule.stored.progress
         try:
             progress = await self._publish_due(schedule)
@@ -149,7 +147,7 @@ class RoundRunner:
         caller = Caller(schedule_session(schedule.row), PRINCIPAL)
         try:
             response = await self.transactions.steps.transact(
-                caller, step, (), Deadline(_REQUEST_TIMEOUT_S)
+                caller, step, (), self._write_deadline()
             )
         except RequestRefused as refused:
             return await self._progress_after_failure(caller, stored.progress, refused)
@@ -222,8 +220,11 @@ class RoundRunner:
             stored.record = b""
             # The digest serves to recognize a repeated creation. Without one, nothing is needed.
             if not stored.digest:
-                return await self.service.remove(schedule, Deadline(_REQUEST_TIMEOUT_S))
-        return await self.service.update(schedule, stored, Deadline(_REQUEST_TIMEOUT_S))
+                return await self.service.remove(schedule, self._write_deadline())
+        return await self.service.update(schedule, stored, self._write_deadline())
+
+    def _write_deadline(self) -> Deadline:
+        return self.service.router.write_deadline(_REQUEST_TIMEOUT_S)
 
 
 def _cause_of(aborted: Error) -> Error:

@@ -166,8 +166,9 @@ class Coordinators:
         return table.preview(command, stamp.log_time_ms, stamp.wall_time_ms)
 
     async def _new_producer_id(self) -> int:
+        timeout_s = self.router.write_deadline(_WAIT_S).left_s()
         try:
-            return await self.producer_ids.next(timeout_ms=int(_WAIT_S * 1000))
+            return await self.producer_ids.next(timeout_ms=round(timeout_s * 1000))
         except ControllerUnavailable as error:
             raise LeaderNotReady(str(error)) from error
 

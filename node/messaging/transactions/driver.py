@@ -219,11 +219,11 @@ class CoordinatorDriver:
 
         async def note(group_id: int) -> int:
             return await self.participants.note_decision(
-                group_id, ref, places, Deadline(_REQUEST_TIMEOUT_S)
+                group_id, ref, places, self.router.write_deadline(_REQUEST_TIMEOUT_S)
             )
 
         async def tell(group_id: int) -> bool:
-            deadline = Deadline(_REQUEST_TIMEOUT_S)
+            deadline = self.router.write_deadline(_REQUEST_TIMEOUT_S)
             return await self.participants.end(group_id, ref, deadline, commit=commit, after=places)
 
         # A standby commits nowhere until it has the decision everywhere.

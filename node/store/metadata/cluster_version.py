@@ -7,7 +7,7 @@ from cluster.controller import commands as c
 from node.base.rpc.errors import RequestRefused
 from node.store.metadata.catalog import TopicCatalog
 
-_PROPOSAL_TIMEOUT_MS = 3_000
+_PROPOSAL_TIMEOUT_S = 3.0
 
 
 async def raise_cluster_version(cluster: Cluster, catalog: TopicCatalog, version: int) -> None:
@@ -16,9 +16,10 @@ async def raise_cluster_version(cluster: Cluster, catalog: TopicCatalog, version
     The controller activates a version by itself as soon as all nodes support it. A request may
     arrive earlier, however, and must learn the reason if the version cannot be activated.
     """
+    timeout_s = cluster.disk.allowing_for_writes(_PROPOSAL_TIMEOUT_S)
     try:
         reply = await cluster.controller.propose(
-            c.SetCatalogMachineVersion(version=version), timeout_ms=_PROPOSAL_TIMEOUT_MS
+            c.SetCatalogMachineVersion(version=version), timeout_ms=int(timeout_s * 1000)
         )
     except ControllerUnavailable as error:
         raise RequestRefused("NO_LEADER", str(error)) from error

@@ -442,6 +442,10 @@ class PartitionRouter:
             raise RequestRefused("OUTCOME_UNKNOWN", last_failure, retriable=True)
         raise RequestRefused("NO_LEADER", last_failure)
 
+    def write_deadline(self, within_s: float) -> Deadline:
+        """Returns a deadline for an operation that writes. It is later while the disks are slow."""
+        return Deadline(self._cluster.disk.allowing_for_writes(within_s))
+
     async def ask_all[Q, R](
         self,
         group_ids: Sequence[int],
@@ -503,7 +507,7 @@ class PartitionRouter:
     ) -> R | wire.OperationResponse:
         """Makes one attempt. Returns the operation's own response if it has succeeded on this node,
         and an OperationResponse in all other cases. Raises PeerError."""
-        timeout_s = min(deadline.left_s(), _ATTEMPT_S_MAX)
+        timeout_s = min(deadline.left_s(), self._cluster.disk.allowing_for_writes(_ATTEMPT_S_MAX))
         if node_id == self._cluster.node_id:
             try:
                 async with asyncio.timeout(timeout_s):
@@ -528,7 +532,7 @@ class PartitionRouter:
         group_id = asked.group_id
         request = operation.method.decode_request(asked.request)
         if asked.relay and self.reaches_leader(group_id):
-            deadline = Deadline(_ATTEMPT_S_MAX)
+            deadline = self.write_deadline(_ATTEMPT_S_MAX)
             node_id, _ = await self.hold(group_id, deadline)
             answer = await self._ask_once(node_id, group_id, operation, request, deadline)
         else:

@@ -293,7 +293,7 @@ class QueueFetcher:
             waiter = waiters[source.subscription_id]
             reason = _pull_reason(source, waiter)
             request = self._pull_request(source, reason, claims, limits)
-            deadline = Deadline(_PULL_TIMEOUT_S)
+            deadline = self.pulls.router.write_deadline(_PULL_TIMEOUT_S)
             # A refill spends one of a series. Any other pull may begin a new series.
             refills_left = source.refills_left - 1 if reason is _PullReason.REFILL else _REFILLS_MAX
             source.refills_left = 0
@@ -438,7 +438,8 @@ class QueueFetcher:
         request = await in_turns(settle_request(source.subscription_id, source.lease_ms, taken))
         request.is_interrupted = is_interrupted
         plan = SettlementPlan.of_request(source.partition, request, lambda _plan: None)
-        await self.settling.forward(source.topic, plan, Deadline(_SETTLE_TIMEOUT_S))
+        deadline = self.pulls.router.write_deadline(_SETTLE_TIMEOUT_S)
+        await self.settling.forward(source.topic, plan, deadline)
         if plan.error is not None or request.extended:
             renewed_until = self._lease_time() + source.lease_ms / 1000
             for held, disposal in taken:

@@ -17,7 +17,6 @@ from dataclasses import dataclass
 
 from cluster.tasks import TaskGroup
 from node.base.background.timing import Timer
-from node.base.rpc.call import Deadline
 from node.delivery.queue.leader.settle_calls import AckTerms
 from node.delivery.queue.session.credit import CreditAllocator
 from node.delivery.queue.session.node_link import NodeLink
@@ -104,7 +103,8 @@ class SettlementSender:
     async def _forward(self, number: int, plan: SettlementPlan, delay_s: float = 0) -> None:
         if delay_s:
             await asyncio.sleep(delay_s)
-        await self.node.settling.forward(self.topic(), plan, Deadline(_FORWARD_TIMEOUT_S))
+        deadline = self.node.router.write_deadline(_FORWARD_TIMEOUT_S)
+        await self.node.settling.forward(self.topic(), plan, deadline)
         self._answer(number, plan)
 
     def flush_acks(self) -> None:

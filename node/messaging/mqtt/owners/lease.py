@@ -258,8 +258,10 @@ class NodeLease:
         request = self._renewal
         if self._valid_until < asked_at + _RENEWAL_TIMEOUT_S:
             request.term = 0  # The leader must not hold the answer.
+        # Only the beginning of a lease is written.
+        new_deadline = Deadline if request.tenure else self._router.write_deadline
         response = await self._router.ask(
-            self._group_id, self._operations.renew, request, Deadline(_RENEWAL_TIMEOUT_S)
+            self._group_id, self._operations.renew, request, new_deadline(_RENEWAL_TIMEOUT_S)
         )
         if self.has_ended or not response.tenure:
             self._cut_off()
@@ -315,7 +317,7 @@ class NodeLease:
     async def _change(self, request: pb.MqttClaimChanges) -> None:
         if not request.changes or self.has_ended:
             return
-        deadline = Deadline(_CHANGE_TIMEOUT_S)
+        deadline = self._router.write_deadline(_CHANGE_TIMEOUT_S)
         response = await self._router.ask(
             self._group_id, self._operations.change, request, deadline
         )

@@ -26,7 +26,7 @@ logger = logging.getLogger(__name__)
 OWNER_SILENCE_MS = 5_000
 
 _SCAN_EVERY_S = 0.5
-_PROPOSAL_TIMEOUT_MS = 2_000
+_PROPOSAL_TIMEOUT_S = 2.0
 # All queues of a dead node must be gone before the calls that wait for their names time out.
 _DELETIONS_AT_ONCE = 64
 _DELETIONS_PER_ROUND = 200
@@ -105,7 +105,8 @@ class TransientReaper:
         async def delete(target: TransientTarget) -> None:
             if is_due(target) and self.directory.is_recorded(target):
                 command = DeleteObject(kind=QUEUE_KIND, name=target.key, revision=target.revision)
-                await self.cluster.controller.propose(command, timeout_ms=_PROPOSAL_TIMEOUT_MS)
+                timeout_s = self.cluster.disk.allowing_for_writes(_PROPOSAL_TIMEOUT_S)
+                await self.cluster.controller.propose(command, timeout_ms=int(timeout_s * 1000))
                 if target.key not in self._closed:
                     self.on_lost(target)
 
