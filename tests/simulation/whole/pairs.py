@@ -37,7 +37,8 @@ NODE_WIDE = {
     "workers": ("several workers",),
 }
 IMPOSSIBLE = {("group_shares", "upgrades"): "a restart redistributes the message groups"}
-ALONE = ("ordinary_day", "sick_disks")  # They allow no other fault, so no ordinary seed has them.
+# These allow no other fault, so no ordinary seed has them.
+ALONE = ("ordinary_day", "sick_disks", "slow_disks")
 # These are too costly or too demanding to meet each other by chance.
 _RARE = (
     *("added_nodes", "group_shares", "kafka_members", "mirrors", "moving_in", "mqtt"),

@@ -86,7 +86,8 @@ def _draw_world(random, report, focus, patch):
     has_faults = random.random() < (0.6 if focus in ("", "deployments") else 0.9)
     if required & {"added_nodes", "group_shares", "ordinary_day", "upgrades"}:
         has_faults = "upgrades" in required
-    alone = "" if focus in ("mirrors", "sick_disks") else focus  # These need the others' traffic.
+    needs_other_traffic = focus in ("mirrors", "sick_disks", "slow_disks")
+    alone = "" if needs_other_traffic else focus
     if focus in ("amqp_transactions", "tiering") and report.seed % 4 >= 2:
         alone = ""  # Half of their runs use the others' topics.
     weights = [1, 6, 3] if alone else [12, 7, 1]

@@ -2,11 +2,12 @@
 
 import asyncio
 import itertools
+from collections import Counter
 from contextlib import asynccontextmanager
 from functools import partial
 
 from cluster.tasks import TaskGroup
-from jepsen.checkers.bystanders import BystanderChecker
+from jepsen.checkers.bystanders import BYSTANDER, BystanderChecker
 from jepsen.checkers.findings import Findings
 from jepsen.clients.bystanders import QueueUsers
 from tests.simulation.whole.features.ordinary_day import LINKS, Surroundings
@@ -20,18 +21,25 @@ class _HealthyNodes(Surroundings):
     def __init__(self, world, random, sick):
         super().__init__(world, random)
         self.checker = BystanderChecker()
+        self.successes = Counter()
         self._sick = sick
+
+    def write(self, process, kind, function, value, error=""):
+        super().write(process, kind, function, value, error)
+        if kind == "ok":
+            self.successes[value["queue"], function.removeprefix(f"{BYSTANDER}-")] += 1
 
     @property
     def node_ids(self):
-        sick_ids = {worker.node_id for worker in self._sick.workers}
+        sick_ids = {worker.node_id for worker in self._sick.workers} if self._sick else ()
         return [node_id for node_id in super().node_ids if node_id not in sick_ids]
 
 
 class Bystanders:
     """Has a publisher, a consumer and a declarer for each protocol, none of them on `sick`.
 
-    Kafka's clients and the Python client also connect to the leaders, wherever those are.
+    `sick` may be None. Kafka's clients and the Python client also connect to the leaders, wherever
+    those are.
     """
 
     def __init__(self, world, random, sick):
@@ -47,6 +55,11 @@ class Bystanders:
     def longest_waits_s(self):
         """Has the time for each protocol and request, and for "delivery"."""
         return self._around.checker.longest_waits_s
+
+    @property
+    def successes(self):
+        """Counts the successful requests by protocol and name."""
+        return self._around.successes
 
     def _link_type(self, protocol):
         options = {"new_client": self._world.connect} if protocol == "native" else {}

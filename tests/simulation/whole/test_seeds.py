@@ -111,6 +111,14 @@ def test_the_other_nodes_carry_on_beside_a_sick_disk(seed):
 
 
 @pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", range(10))
+def test_every_protocol_makes_progress_on_equally_slow_disks(seed):
+    report = run_seed(seed, "slow_disks")
+    assert report.failure() == ""
+    assert report.facts["slow disks: progress checked"] > 0
+
+
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(20))
 def test_nodes_that_lead_last_end_with_nothing_that_others_could_lead(seed):
     report = run_seed(seed, "leading_last")
