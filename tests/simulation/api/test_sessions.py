@@ -100,7 +100,7 @@ async def test_a_node_that_has_missed_a_sign_in_fetches_it(s):
     secret = await s.sign_in(1)
     with refused("NO_LEADER", "may hold the session"):
         await s.resume(3, secret)
-    assert await s.sign_out(3, secret) == [1]
+    assert await s.sign_out(3, secret) == [1, 2]  # Both hold the session.
     await s.cluster.nodes[1].crash()
     s.cluster.network.heal()
     assert await s.name_at(3, secret) == "ada"

@@ -10,6 +10,7 @@ from pathlib import Path
 import click
 import pytest
 
+from node.api.admin.problems.cluster import cluster_problems
 from node.base.field_text import enum_name
 from node.cli.activity.accounts import show_accounts
 from node.cli.activity.lag import summed
@@ -321,8 +322,13 @@ def healthy() -> pb.GetClusterResponse:
     )
 
 
+def health_problems(cluster: pb.GetClusterResponse) -> list[str]:
+    """Applies the node's rules, and then words their findings as the command does."""
+    return problems_of(pb.GetClusterResponse(problems=cluster_problems(cluster)))
+
+
 def test_what_is_not_healthy() -> None:
-    assert problems_of(healthy()) == []
+    assert health_problems(healthy()) == []
     cluster = healthy()
     cluster.ClearField("controller")
     cluster.nodes[0].state = pb.NODE_STATE_DEAD
@@ -336,7 +342,7 @@ def test_what_is_not_healthy() -> None:
     cluster.counts.under_replicated_partitions = 3
     cluster.nodes[1].out_of_sync_node_ids.extend([1, 3])
     cluster.nodes[2].out_of_sync_node_ids.append(1)
-    assert [line.partition(". ")[0] for line in problems_of(cluster)] == [
+    assert [line.partition(". ")[0] for line in health_problems(cluster)] == [
         "the controller has no leader",
         "node 1 is down: silent for 12 s",
         "node 2 refuses records: its disk has 1.0 MiB free",
@@ -350,7 +356,7 @@ def test_what_is_not_healthy() -> None:
 def test_a_node_that_is_drained_on_purpose_is_healthy() -> None:
     cluster = healthy()
     cluster.nodes[2].state = pb.NODE_STATE_DRAINED
-    assert problems_of(cluster) == []
+    assert health_problems(cluster) == []
 
 
 def test_a_backlog_that_nobody_knows_is_not_shown_as_none() -> None:

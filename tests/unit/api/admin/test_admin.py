@@ -142,6 +142,9 @@ def test_a_refusal_for_lack_of_room_names_the_limit() -> None:
 class NoAnswers:
     """A controller whose leader is gone as soon as a command is on its way."""
 
+    def __init__(self) -> None:
+        self.batch_ids = iter(["first"])
+
     async def refresh(self, *, timeout_ms: int) -> None: ...
 
     async def propose(self, command: c.CatalogCommand, *, timeout_ms: int) -> c.CatalogReply:
