@@ -8,7 +8,7 @@ attributes that it does not have.
 from __future__ import annotations
 
 import time
-from datetime import UTC, datetime
+from datetime import datetime
 
 from sansldap import SearchResultEntry
 
@@ -17,19 +17,42 @@ from node.api.auth.providers.provider import ENTRY_STAMP, PASSWORD_STAMP
 
 _PASSWORD_TIMES = ("pwdLastSet", "pwdChangedTime", "krbLastPwdChange")
 _ENTRY_TIMES = ("entryCSN", "modifyTimestamp")
-_DISABLING_FLAGS = ("nsAccountLock", "ds-pwp-account-disabled", "loginDisabled")
-_RESTRICTIONS = (
-    *_DISABLING_FLAGS,
+_DISABLING_VALUES = {
+    "nsAccountLock": "true",  # 389 Directory Server and FreeIPA
+    "ds-pwp-account-disabled": "true",  # OpenDJ and its descendants
+    "loginDisabled": "true",  # eDirectory
+    "ibm-pwdAccountLocked": "true",
+    "orclIsEnabled": "disabled",
+}
+_START_TIMES = ("pwdStartTime", "ds-pwp-account-activation-time", "orclActiveStartDate")
+_END_TIMES = (
+    "pwdEndTime",
+    "krbPrincipalExpiration",
+    "ds-pwp-account-expiration-time",
+    "loginExpirationTime",
+    "orclActiveEndDate",
+)
+# Nodes compare their revisions of an account, so these keep their places in every release.
+_COMMON_RESTRICTIONS = (
+    "nsAccountLock",
+    "ds-pwp-account-disabled",
+    "loginDisabled",
     "userAccountControl",
     "msDS-User-Account-Control-Computed",
     "accountExpires",
     "pwdAccountLockedTime",
     "pwdEndTime",
 )
+_OTHER_RESTRICTIONS = tuple(
+    name
+    for name in (*_DISABLING_VALUES, *_START_TIMES, *_END_TIMES)
+    if name not in _COMMON_RESTRICTIONS
+)
 STATUS_ATTRIBUTES = (
     *_PASSWORD_TIMES,
     *_ENTRY_TIMES,
-    *_RESTRICTIONS,
+    *_COMMON_RESTRICTIONS,
+    *_OTHER_RESTRICTIONS,
     "msDS-KeyVersionNumber",
     "badPwdCount",
     "pwdFailureTime",
@@ -62,7 +85,7 @@ class LdapAccount:
         A lockout after failed logins is no such reason, because anyone can cause one.
         """
         status = self._status
-        has_flag = any(status[name].lower() == "true" for name in _DISABLING_FLAGS)
+        has_flag = any(status[name].lower() == value for name, value in _DISABLING_VALUES.items())
         if has_flag or self._number("userAccountControl") & _DISABLED_BIT:
             return "the account is disabled"
         locked_at = status["pwdAccountLockedTime"]
@@ -70,8 +93,10 @@ class LdapAccount:
             return "an administrator has locked the account"
         if self._number("accountExpires") and self._age_s("accountExpires") >= 0:
             return "the account has expired"
-        if "" < status["pwdEndTime"] <= datetime.now(UTC).strftime("%Y%m%d%H%M%SZ"):
+        if any(_is_past(status[name]) for name in _END_TIMES if status[name]):
             return "the account has expired"
+        if not all(_is_past(status[name]) for name in _START_TIMES if status[name]):
+            return "the account is not valid yet"
         return ""
 
     def stamp(self) -> str:
@@ -84,10 +109,12 @@ class LdapAccount:
 
     def state(self) -> AccountState:
         status = self._status
+        restrictions = [status[name] for name in _COMMON_RESTRICTIONS]
+        restrictions += [status[name] for name in _OTHER_RESTRICTIONS if status[name]]
         revision = Revision(
             self._first_of(_PASSWORD_TIMES),
             self._number("msDS-KeyVersionNumber"),
-            ",".join(status[name] for name in _RESTRICTIONS),
+            ",".join(restrictions),
         )
         has_failures = bool(self._number("badPwdCount") or status["pwdFailureTime"])
         computed_bits = self._number("msDS-User-Account-Control-Computed")
@@ -108,3 +135,13 @@ class LdapAccount:
     def _age_s(self, name: str) -> float:
         """Returns the seconds since a time in Active Directory's format."""
         return time.time() - (self._number(name) / _WINDOWS_TICKS_PER_S + _WINDOWS_EPOCH_S)
+
+
+def _is_past(generalized_time: str) -> bool:
+    """Interprets a time such as `20260131120000Z` or `202601311400+0200` (RFC 4517, 3.3.13)."""
+    date = generalized_time[:8]
+    try:
+        moment = datetime.fromisoformat(f"{date}T{generalized_time[8:]}")
+    except ValueError:  # Python has neither the year 0 nor leap seconds.
+        return date <= time.strftime("%Y%m%d", time.gmtime())
+    return moment.timestamp() <= time.time()
