@@ -15,6 +15,8 @@ from node.api.auth.providers.provider import ProviderFailed, cause_of
 from quorumq import __version__
 
 GATEWAY_ERRORS = (502, 503, 504)
+# aiohttp's default of 8 KiB is too little for a long Content-Security-Policy or Set-Cookie.
+HEADER_BYTES_MAX = 64 << 10
 
 
 @asynccontextmanager
@@ -39,7 +41,9 @@ async def request(
     try:
         async with (
             asyncio.timeout(timeout_s),
-            aiohttp.ClientSession(auto_decompress=False) as session,
+            aiohttp.ClientSession(
+                auto_decompress=False, max_field_size=HEADER_BYTES_MAX
+            ) as session,
             session.request(
                 method, url, data=form, headers=sent, ssl=tls, proxy=proxy, allow_redirects=False
             ) as response,
@@ -51,6 +55,9 @@ async def request(
         raise ProviderFailed(cause_of(error.os_error)) from None
     except aiohttp.ServerDisconnectedError:
         raise ProviderFailed("the service closed the connection") from None
+    except aiohttp.ClientResponseError:  # Its own text quotes the answer.
+        text = f"the answer is malformed, or a header has more than {HEADER_BYTES_MAX} bytes"
+        raise ProviderFailed(text) from None
     except (aiohttp.ClientError, aiohttp.http.HttpProcessingError, OSError, ValueError) as error:
         raise ProviderFailed(cause_of(error)) from None
 

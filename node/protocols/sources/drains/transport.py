@@ -13,6 +13,7 @@ from typing import Any, ClassVar, NamedTuple, Self
 
 import aiohttp
 
+from node.api.auth.providers.http_client import HEADER_BYTES_MAX
 from node.api.mirrors.queue_sink import UnstorableMessage
 from node.api.mirrors.sources import SourceError
 from node.base.background.timing import wait_at_most
@@ -184,7 +185,9 @@ def http_session(tls: ssl.SSLContext | None) -> aiohttp.ClientSession:
     """The session takes no proxy and no login from the environment."""
     timeout = aiohttp.ClientTimeout(total=ANSWER_S, connect=_CONNECT_TIMEOUT_S)
     connector = aiohttp.TCPConnector(ssl=tls or True)
-    return aiohttp.ClientSession(connector=connector, timeout=timeout, trust_env=False)
+    return aiohttp.ClientSession(
+        connector=connector, timeout=timeout, trust_env=False, max_field_size=HEADER_BYTES_MAX
+    )
 
 
 async def http_request(
