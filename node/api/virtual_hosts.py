@@ -1,6 +1,6 @@
 """Defines the calls on the settings that a namespace has as a virtual host of RabbitMQ.
 
-A namespace works without them. Once any has them, though, AMQP clients cannot open an unknown one,
+A namespace works without them. Once any has them, though, clients cannot open an unknown one,
 where a misspelled name would confirm messages that reach no queue. The catalog itself enforces the
 limit on queues.
 """
@@ -26,6 +26,7 @@ from node.store.metadata.objects.access import CatalogObjects, not_known
 from node.store.metadata.objects.commands import PutObject
 from node.store.metadata.objects.model import POLICY_KINDS, VIRTUAL_HOST_KIND
 from node.store.metadata.objects.virtual_hosts import host_in_force, host_key, host_of, host_row
+from node.store.metadata.security.model import MQTT_TOPIC_PREFIX
 from node.store.metadata.topics.model import namespace_of
 from node.v1 import virtual_hosts_pb2 as pb
 from node.v1.virtual_hosts_pb2 import VirtualHost
@@ -39,12 +40,14 @@ class VirtualHostApi:
 
     _objects: CatalogObjects
     _spread: Callable[[], Awaitable[None]]  # waits for other nodes to see a change of the catalog
-    _count_connections: Callable[[str], Awaitable[int]]  # of AMQP in a namespace, on all nodes
+    _count_connections: Callable[[str], Awaitable[int]]  # to a virtual host, on all nodes
     _admission: Admission
 
     def __post_init__(self) -> None:
         self._catalog = self._objects.catalog
         self._openings: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._with_rows: set[str] = set()  # the result of `_namespaces_of_rows`
+        self._with_rows_edits = -1  # the catalog's `edits` that it reflects
         self.find = self._admission.query("ListVirtualHosts", self._find, AUTHENTICATED)
         change = self._admission.change
         self.put_virtual_host = change("PutVirtualHost", self._put, ADMIN_CLUSTER)
@@ -69,6 +72,24 @@ class VirtualHostApi:
         host = host_in_force(self._catalog, namespace)
         return host.connections_max if host and host.HasField("connections_max") else None
 
+    def defined(self) -> Iterator[str]:
+        """Yields the namespaces that have settings. What a mirror has copied counts only after its
+        promotion."""
+        for row in self._catalog.objects_of(VIRTUAL_HOST_KIND):
+            if not self._catalog.mirrors_of(row):
+                yield namespace_of(row.name)
+
+    async def exists(self, namespace: str, context: RequestContext) -> bool:
+        """Returns whether the namespace is defined or in use, as far as this node knows."""
+        if host_row(self._catalog, namespace) is not None:
+            return True
+        # The rights that a login provider gives are not in the catalog.
+        return namespace in self._granted_namespaces(context) or await self._is_in_use(namespace)
+
+    async def refresh(self, context: RequestContext) -> bool:
+        """Learns of new namespaces. Returns False if the controller does not answer in time."""
+        return await self._objects.refresh(Deadline.of(context))
+
     def is_certain(self, namespace: str) -> bool:
         """Returns whether the namespace may be opened without asking `may_open`."""
         catalog = self._catalog
@@ -81,7 +102,7 @@ class VirtualHostApi:
         Raises RequestRefused if that is not known now."""
         if await self._is_known(namespace, context):
             return True
-        is_fresh = await self._objects.refresh(Deadline.of(context))  # It may be new.
+        is_fresh = await self.refresh(context)  # It may be new.
         if await self._is_known(namespace, context):
             return True
         if not is_fresh:
@@ -89,17 +110,13 @@ class VirtualHostApi:
         return False
 
     async def _is_known(self, namespace: str, context: RequestContext) -> bool:
-        catalog = self._catalog
-        # The rights that a login provider gives are not in the catalog.
-        if self.is_certain(namespace) or namespace in self._granted_namespaces(context):
+        if self.is_certain(namespace) or not any(self.defined()):
             return True
-        if all(map(catalog.mirrors_of, catalog.objects_of(VIRTUAL_HOST_KIND))):
-            return True  # What a mirror has copied applies only after its promotion.
-        return await self._is_in_use(namespace)
+        return await self.exists(namespace, context)
 
     @asynccontextmanager
     async def opening(self, namespace: str, context: RequestContext) -> AsyncIterator[None]:
-        """Lets the block give an AMQP connection this namespace, or raises RequestRefused.
+        """Lets the block give a connection this namespace, or raises RequestRefused.
 
         Each worker admits one at a time, so the limit can be exceeded by one for each other worker.
         """
@@ -115,13 +132,13 @@ class VirtualHostApi:
         """Keeps the users of other namespaces from using up this one's connections."""
         if self._visibility(context)(wanted.namespace):
             return
-        await self._objects.refresh(Deadline.of(context))  # The right may be new.
+        await self.refresh(context)  # The right may be new.
         if not self._visibility(context)(wanted.namespace):
             raise RequestRefused("PERMISSION_DENIED", "the user has no right in this virtual host")
 
     async def _find(self, wanted: VirtualHost, context: RequestContext) -> list[VirtualHost]:
         """Returns all stored settings, or those of one namespace if it has any or is in use."""
-        is_fresh = await self._objects.refresh(Deadline.of(context))
+        is_fresh = await self.refresh(context)
         is_visible = self._visibility(context)
         if not wanted.namespace:
             rows = paced(self._catalog.objects_of(VIRTUAL_HOST_KIND))
@@ -143,23 +160,24 @@ class VirtualHostApi:
 
     def _granted_namespaces(self, context: RequestContext) -> set[str]:
         rules = self._admission.authorizer.rules_of(context.principal)
-        return {namespace_of(rule.topic) for rule in rules if not rule.is_deny}
+        return {_namespace_in(rule.topic) for rule in rules if not rule.is_deny}
 
     async def _is_in_use(self, namespace: str) -> bool:
         catalog = self._catalog
         if namespace == DEFAULT_NAMESPACE or catalog.has_topics_in(namespace):
             return True
-        async for one in paced(self._namespaces_of_rows()):
-            if one == namespace:
-                return True
-        return catalog.count_queues_in(namespace) > 0
+        # Every STOMP client that sends a host name asks, so the search is not repeated.
+        if (edits := catalog.edits) != self._with_rows_edits:
+            self._with_rows = {one async for one in paced(self._namespaces_of_rows())}
+            self._with_rows_edits = edits
+        return namespace in self._with_rows or catalog.count_queues_in(namespace) > 0
 
     def _namespaces_of_rows(self) -> Iterator[str]:
         """Yields the namespace of each exchange, grant and policy. It copies each table, which may
         change while the caller pauses."""
         catalog = self._catalog
         yield from (row.namespace for row in list(catalog.exchanges.values()))
-        yield from (namespace_of(rule.topic) for rule in list(catalog.acls) if not rule.is_deny)
+        yield from (_namespace_in(rule.topic) for rule in list(catalog.acls) if not rule.is_deny)
         for kind in POLICY_KINDS:
             yield from (namespace_of(row.name) for row in catalog.objects_of(kind))
 
@@ -188,3 +206,7 @@ class VirtualHostApi:
         await self._objects.delete(lambda: host_row(self._catalog, namespace), Deadline.of(context))
         await self._spread()
         return pb.DeleteVirtualHostResponse()
+
+
+def _namespace_in(acl_resource: str) -> str:
+    return namespace_of(acl_resource.removeprefix(MQTT_TOPIC_PREFIX))

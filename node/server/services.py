@@ -792,7 +792,9 @@ class Services:
 
     def _new_virtual_host_api(self, connections: ConnectionApi) -> VirtualHostApi:
         spread = self._barrier.spread
-        return VirtualHostApi(self._objects, spread, connections.count_amqp, self._admission)
+        return VirtualHostApi(
+            self._objects, spread, connections.count_in_virtual_host, self._admission
+        )
 
     def _new_connection_api(self) -> ConnectionApi:
         cluster = self._cluster

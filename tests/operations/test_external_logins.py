@@ -188,6 +188,15 @@ async def test_the_service_gets_the_id_of_an_mqtt_client(logins):
     assert ("POST", fields) in logins.service.requests
 
 
+async def test_the_service_gets_the_virtual_host_of_an_mqtt_client(logins):
+    logins.service.tags |= {"frank": "writers", "00:1b:44": "writers"}
+    await logins.root.security.grant("group:http:writers", "produce", topic="plant/*")
+    for name in ("plant:frank", "00:1b:44"):
+        await asyncio.to_thread(mqtt, logins.node, name, ACCOUNTS["http"].password)
+    asked = {(fields["username"], fields.get("vhost")) for _, fields in logins.service.requests}
+    assert {("frank", "plant"), ("00:1b:44", "/")} <= asked
+
+
 async def test_while_the_directory_is_down_clients_are_told_to_retry(logins):
     with redis_client(logins.node, *ALICE[:2]) as connected:
         await asyncio.to_thread(connected.ping)

@@ -37,6 +37,7 @@ class Password:
     user: str
     password: str = field(repr=False)
     mqtt_client_id: str | None = None
+    mqtt_vhost: str = "/"
 
 
 @dataclass(frozen=True, slots=True)

@@ -143,7 +143,7 @@ class SystemTopics:
 
     async def _collect(self) -> dict[str, int | str]:
         figures: dict[str, int | str] = {"version": f"quorumq version {__version__}"}
-        # Only the namespace's total is needed, and all MQTT clients are in the default namespace.
+        # Each namespace has its own retained messages, and only the default one's are counted.
         with suppress(RequestRefused):
             page = await self._retained.page("default", PREFIX, Deadline(_ANSWER_TIMEOUT_S))
             figures["retained messages/count"] = page.total_count

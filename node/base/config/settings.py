@@ -338,7 +338,7 @@ class Settings:
     amqp_connections_max: int = _connections("AMQP", _REPLACES_ANONYMOUS)
     amqp_virtual_hosts: tuple[str, ...] = _list(
         values.parse_names,
-        "Virtual hosts that AMQP clients may open, such as `/,shop`. Others are refused.",
+        "Virtual hosts that clients may open, such as `/,shop`. STOMP and MQTT can always use `/`.",
         shown="any, until one is defined",
     )
     amqp_product_name: str = _text(

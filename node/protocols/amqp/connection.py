@@ -21,6 +21,7 @@ from node.api.context import RequestContext
 from node.api.queues.named_queues import QueueOwner
 from node.base.rpc.errors import RequestRefused
 from node.base.shares import UserShares
+from node.protocols import virtual_hosts
 from node.protocols.amqp import handshake
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.channel import AmqpChannel, AmqpModules, quietly
@@ -331,9 +332,8 @@ class AmqpConnection(ClientConnection):
         vhost = method.virtual_host
         hosts = self.parts.api.virtual_hosts
         namespace = namespace_of(vhost)
-        is_listed = vhost in self.server.node.config.amqp_virtual_hosts
         try:
-            if not (is_listed or await hosts.may_open(namespace, self.new_context())):
+            if not await virtual_hosts.may_open(self.server.node, vhost, self.new_context()):
                 raise not_allowed(f"vhost {vhost} not found")
             async with hosts.opening(namespace, self.new_context()):
                 if self._phase is _ConnectionPhase.OPENING:

@@ -6,6 +6,7 @@ from collections.abc import Awaitable
 
 from node.api.admin.connections.calls import client_text
 from node.api.context import RequestContext
+from node.protocols import virtual_hosts
 from node.protocols.amqp import handshake
 from node.protocols.amqp.errors import AmqpError, ReplyCode
 from node.protocols.amqp.options import CHANNELS_MAX, FRAME_BYTES_MAX, HEARTBEAT_S
@@ -119,11 +120,7 @@ async def namespace_for(wanted: p.Open, node: ServerParts, context: RequestConte
     """Most clients send the host that they have connected to, which selects no virtual host."""
     hostname = wanted.hostname or ""
     vhost = hostname.removeprefix(_VHOST_PREFIX) if hostname.startswith(_VHOST_PREFIX) else "/"
-    if listed := node.config.amqp_virtual_hosts:
-        exists = vhost in listed
-    else:
-        exists = bool(vhost) and await node.api.virtual_hosts.may_open(namespace_of(vhost), context)
-    if not exists:
+    if not await virtual_hosts.may_open(node, vhost, context):
         raise Amqp10Error(Condition.NOT_FOUND, f"vhost {vhost} not found")
     return namespace_of(vhost)
 

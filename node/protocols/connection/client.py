@@ -14,7 +14,7 @@ from typing import cast
 from cluster.tls_stream import TlsStream
 from node.api.admin.connections.calls import ClientActivity, LiveConnection, TrafficCounts
 from node.api.auth.credentials import Origin
-from node.api.context import RequestContext
+from node.api.context import DEFAULT_NAMESPACE, RequestContext
 from node.base.background.timing import Cancellable
 from node.protocols.connection.certificates import client_certificate
 from node.protocols.connection.ending import OrderlyEnd
@@ -62,6 +62,11 @@ class ClientConnection(asyncio.Protocol, LiveConnection, ABC):
     @property
     def account(self) -> str:
         return self.login.context.principal.name
+
+    @property
+    def namespace(self) -> str:
+        namespace = self.login.context.namespace
+        return "" if namespace == DEFAULT_NAMESPACE else namespace
 
     @property
     def is_congested(self) -> bool:

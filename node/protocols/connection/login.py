@@ -47,7 +47,9 @@ class Login:
         self.context = context
         self.user = ""
         self.is_complete = False
-        self.mqtt_client_id: str | None = None  # An HTTP login service gets it with the password.
+        # An HTTP login service gets these two with the password.
+        self.mqtt_client_id: str | None = None
+        self.mqtt_vhost = "/"
         self._callers = server.node.api.callers
         self.auth_mode = self._callers.auth_mode
         self._operation = operation
@@ -143,7 +145,9 @@ class Login:
 
     def _context_for(self, credentials: Credentials | None) -> RequestContext:
         if isinstance(credentials, Password) and self.mqtt_client_id is not None:
-            credentials = replace(credentials, mqtt_client_id=self.mqtt_client_id)
+            credentials = replace(
+                credentials, mqtt_client_id=self.mqtt_client_id, mqtt_vhost=self.mqtt_vhost
+            )
         return RequestContext(
             origin=self.context.origin, credentials=lambda: credentials, client=self.context.client
         )

@@ -48,7 +48,7 @@ class BrowserGuard:
     def check_host(self, headers: Mapping[str, str]) -> None:
         """Defeats DNS rebinding, in which a foreign name resolves to this node's address."""
         host = headers.get("Host", "")
-        if not self._is_allowed(host):
+        if not self.allows_host(host):
             raise denied(
                 f"this node does not serve the host {host[:300]!a}; use its IP address, or add the"
                 " name to the setting http_allowed_hosts"
@@ -65,7 +65,7 @@ class BrowserGuard:
             # A proxy may have rewritten Host. Then the browser's own comparison decides.
             is_own = scheme in ("http", "https") and (
                 authority == headers.get("Host", "").lower()
-                or (site == "same-origin" and self._is_allowed(authority))
+                or (site == "same-origin" and self.allows_host(authority))
             )
         if not is_own:
             raise denied(
@@ -87,7 +87,7 @@ class BrowserGuard:
         if is_browser:
             raise denied("requests from web browsers must be signed with an access key")
 
-    def _is_allowed(self, authority: str) -> bool:
+    def allows_host(self, authority: str) -> bool:
         match = _AUTHORITY.fullmatch(authority.lower())
         if match is None:
             return False

@@ -26,6 +26,7 @@ class Conversation:
         self._method: str | None = packet.properties.get(Property.AUTHENTICATION_METHOD)
         self._exchange: handshake.SaslExchange | None = None
         self._pending: tuple[Connect, ConnectRequest] | None = None  # CONNECT, until SASL ends
+        self._name = handshake.UserName("")
         self._expiry_s: int | None = None  # the session expiry that DISCONNECT has stated
 
     def execute(self, packet: Packet, size: int) -> Blocking | None:
@@ -54,9 +55,11 @@ class Conversation:
     async def _connect(self, packet: Connect) -> None:
         connection = self._connection
         request = handshake.request_of(packet, self._level, connection.server.node.random_bytes)
+        self._name = await handshake.user_name_in(packet, connection.server.node, connection.login)
         connection.login.mqtt_client_id = packet.client_id
+        connection.login.mqtt_vhost = self._name.vhost
         if self._method is None:
-            await handshake.log_in(connection.login, packet)
+            await handshake.log_in(connection.login, packet, self._name.user)
             await self._open(packet, request, {})
         else:
             self._exchange = handshake.SaslExchange(connection.login, self._method)
@@ -72,6 +75,7 @@ class Conversation:
         exchange = self._exchange or handshake.SaslExchange(connection.new_login(), method)
         self._exchange = exchange
         exchange.login.mqtt_client_id = connection.login.mqtt_client_id
+        exchange.login.mqtt_vhost = connection.login.mqtt_vhost
         data = await exchange.step(packet)
         if not exchange.login.is_complete:
             connection.send(self.encoder.auth(Reason.CONTINUE_AUTHENTICATION, method, data))
@@ -90,6 +94,7 @@ class Conversation:
             raise MqttError(Reason.NOT_AUTHORIZED, "the new credentials belong to another user")
         else:
             assert self.session is not None
+            exchange.login.context.namespace = connection.login.context.namespace
             connection.login.end()
             connection.login = exchange.login
             self._exchange = None
@@ -102,6 +107,7 @@ class Conversation:
         """Opens the session of a client that has logged in, and sends CONNACK."""
         connection = self._connection
         connection.activity.name = client_text(request.client_id)
+        await handshake.enter_virtual_host(self._name, connection.server.node, connection.login)
         connection.on_logged_in()
         bytes_max = connection.server.node.config.mqtt_packet_bytes_max
         granted = handshake.granted_properties(packet, request, self.keep_alive_s, bytes_max)

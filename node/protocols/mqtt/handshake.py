@@ -1,13 +1,17 @@
-"""Interprets CONNECT, and logs a client in with a password or through SASL."""
+"""Interprets CONNECT, logs a client in, and opens the virtual host of a name like `shop:ada`."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import NamedTuple
 
 from node.api.auth.credentials import Credentials
+from node.api.auth.permissions import PROVIDER_METHODS
 from node.api.mqtt.model import CLIENT_ID_BYTES_MAX, NEVER_EXPIRES, ConnectRequest, Will
 from node.base.rpc.errors import RequestRefused
-from node.protocols.connection.login import SASL_MECHANISMS, Login, credentials_of
+from node.protocols import virtual_hosts
+from node.protocols.connection.login import SASL_MECHANISMS, TOKEN_USER, Login, credentials_of
+from node.protocols.connection.server import ServerParts
 from node.protocols.mqtt.encoder import TOPIC_ALIASES_MAX
 from node.protocols.mqtt.fields import Properties, Property
 from node.protocols.mqtt.messages import message_in, ttl_ms_of
@@ -68,13 +72,50 @@ def granted_properties(
     }
 
 
-async def log_in(login: Login, packet: Connect) -> None:
+class UserName(NamedTuple):
+    user: str
+    vhost: str = "/"
+    unknown_vhost: str = ""  # If what precedes the colon is unknown, `user` still includes it.
+
+
+async def user_name_in(packet: Connect, node: ServerParts, login: Login) -> UserName:
+    """Splits the name at its last colon, as RabbitMQ does."""
+    whole = packet.user or ""
+    if whole.endswith(f":{TOKEN_USER}"):
+        vhost = whole.removesuffix(f":{TOKEN_USER}")
+        user = TOKEN_USER
+    else:
+        vhost, _, user = whole.rpartition(":")
+    if vhost and await virtual_hosts.is_known(node, vhost, login.new_context()):
+        return UserName(user, vhost)
+    return UserName(whole, unknown_vhost=vhost)
+
+
+async def enter_virtual_host(name: UserName, node: ServerParts, login: Login) -> None:
+    """Raises MqttError or RequestRefused."""
+    vhost = name.vhost
+    # A provider has confirmed that the colon is part of the account's name. With a token, a
+    # certificate or no authentication, nothing has checked the name.
+    is_confirmed = login.context.principal.method in PROVIDER_METHODS
+    if name.unknown_vhost and not is_confirmed:
+        is_granted = await virtual_hosts.is_known(
+            node, name.unknown_vhost, login.new_context(), may_be_new=False
+        )
+        if is_granted or virtual_hosts.any_defined(node):
+            vhost = name.unknown_vhost
+    try:
+        await virtual_hosts.enter(node, vhost, login)
+    except virtual_hosts.UnknownVirtualHost as error:
+        raise MqttError(Reason.BAD_USER_NAME_OR_PASSWORD, str(error)) from None
+
+
+async def log_in(login: Login, packet: Connect, user: str) -> None:
     """Uses the user name and password, or else the certificate. Raises MqttError."""
     credentials: Credentials | None = None
     # Many devices send a user name without a password beside their certificate.
-    if packet.password or (packet.user and not login.has_certificate):
+    if packet.password or (user and not login.has_certificate):
         password = (packet.password or b"").decode(errors="replace")
-        credentials = credentials_of(packet.user or "", password)
+        credentials = credentials_of(user, password)
     try:
         await login.complete(credentials)
     except RequestRefused as refused:

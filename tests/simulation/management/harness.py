@@ -8,10 +8,12 @@ import aiohttp
 
 from node.api.auth.options import AuthMode
 from node.server.http_port import HttpPort
-from tests.simulation.amqp10.harness import with_amqp10
-from tests.simulation.harness import ROOT_TOKEN
+from tests.simulation.amqp10.harness import Amqp10Cluster
+from tests.simulation.harness import ROOT_TOKEN, simulated
+from tests.simulation.mqtt.client import MqttClient
 from tests.simulation.protocol_servers import NO_PORT, server_parts
 from tests.simulation.sockets import SingleRequest
+from tests.simulation.stomp.client import StompClient
 from tests.simulation.whole.environment import repeatable_process
 
 PASSWORD = "only-for-this-test"
@@ -72,7 +74,23 @@ class Caller:
         await self.put("permissions/shop/ada", **NOTHING | rights)
 
 
-@with_amqp10(nodes=1, auth=AuthMode.REQUIRED).extend
+class RabbitmqCluster(Amqp10Cluster):
+    """Serves all protocols that have virtual hosts. Its STOMP and MQTT clients default to root."""
+
+    protocols = (*Amqp10Cluster.protocols, "stomp", "mqtt")
+
+    async def stomp(self, host, login=":token", passcode=ROOT_TOKEN):
+        client = StompClient(self.nodes[1].stomp, self.new_peer())
+        await client.open(host=host, login=login, passcode=passcode)
+        return client
+
+    async def mqtt(self, user, password=ROOT_TOKEN, client_id="device", node_id=1, **options):
+        client = MqttClient(self.nodes[node_id].mqtt, self.new_peer())
+        await client.open(client_id, user=user, password=password, **options)
+        return client
+
+
+@simulated(kind=RabbitmqCluster, nodes=1, auth=AuthMode.REQUIRED).extend
 async def with_shop(cluster):
     """Creates the virtual host `shop`, and adds a Caller that is root."""
     node = cluster.nodes[1]

@@ -4,9 +4,10 @@ import asyncio
 
 import pytest
 
+from node.v1.virtual_hosts_pb2 import DeleteVirtualHostRequest
 from tests.simulation.amqp.client import ClosedByServer, closes
 from tests.simulation.amqp10.client import Ended
-from tests.simulation.api.secured import Secured
+from tests.simulation.api.secured import Secured, root
 from tests.simulation.management.harness import ADA, ALL, PASSWORD, ROOT, with_shop
 
 pytestmark = pytest.mark.longer
@@ -97,6 +98,10 @@ async def test_a_virtual_host_must_be_defined_or_in_use_once_any_is_defined(clus
         await cluster.connect(**ROOT | {"vhost": vhost})
         await cluster.connect10(**ROOT | {"vhost": vhost})
     await api.require("DELETE", "vhosts/shop")
+    with closes("connection", 530, "vhost shop not found"):
+        await cluster.connect(**ROOT)
+    default = DeleteVirtualHostRequest(namespace="default")  # as `definitions apply --prune` does
+    await Secured(cluster).manage.virtual_hosts.delete_virtual_host(default, root())
     await cluster.connect(**misspelled)
     await cluster.connect10(**misspelled)
 
@@ -160,6 +165,7 @@ async def test_a_namespace_that_other_protocols_use_is_not_deleted(cluster, api)
 
 @with_shop
 async def test_settings_and_limits_survive_an_export(_cluster, api):
+    await api.put("vhosts/%2F")  # Deleting `shop` would define it.
     await api.put("vhosts/shop", description="d", tags="a,b", default_queue_type="quorum")
     await api.put("queues/shop/q")
     await api.put("vhost-limits/shop/max-queues", value=0)

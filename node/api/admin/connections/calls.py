@@ -16,7 +16,7 @@ from node.api.admin.connections.model import (
 )
 from node.api.admin.connections.service import AdminConnections, no_connection
 from node.api.auth.permissions import Action, Permission
-from node.api.context import RequestContext
+from node.api.context import DEFAULT_NAMESPACE, RequestContext
 from node.messaging.queues.replicated.directory import QueueDirectory
 from node.store.metadata.topics.names import escape
 from node.v1.connections_pb2 import SessionEviction
@@ -52,11 +52,17 @@ class ConnectionApi:
         """Closes the connections that use a session, and counts them. It checks no right."""
         return await self._service.close_session(eviction)
 
-    async def count_amqp(self, namespace: str) -> int:
-        """Counts the connections to a virtual host on the nodes that answer. It checks no right."""
-        wanted = pb.ConnectionFilter(protocol="amqp", namespace=namespace)
-        request = pb.ListConnectionsRequest(filter=wanted, page_size=1)
-        return (await self._service.list_connections(request)).total
+    async def count_in_virtual_host(self, namespace: str) -> int:
+        """Counts the connections to a virtual host on the nodes that answer. It checks no right.
+
+        Only AMQP treats the default namespace as a virtual host.
+        """
+        total = 0
+        for protocol in ("amqp",) if namespace == DEFAULT_NAMESPACE else ("amqp", "stomp", "mqtt"):
+            wanted = pb.ConnectionFilter(protocol=protocol, namespace=namespace)
+            request = pb.ListConnectionsRequest(filter=wanted, page_size=1)
+            total += (await self._service.list_connections(request)).total
+        return total
 
     async def _list_connections(
         self, request: pb.ListConnectionsRequest, context: RequestContext

@@ -330,9 +330,10 @@ class ExternalAccounts:
                 return
 
     def _fingerprint(self, credentials: Password) -> bytes:
-        """Only an HTTP service sees the client id, and may answer differently for each."""
-        client_id = credentials.mqtt_client_id if AuthMethod.HTTP in self._calls else None
-        return self._digest(credentials.user, credentials.password, repr(client_id))
+        """Only an HTTP service sees MQTT's client id and virtual host, and may depend on them."""
+        is_seen = AuthMethod.HTTP in self._calls
+        device = (credentials.mqtt_client_id, credentials.mqtt_vhost) if is_seen else None
+        return self._digest(credentials.user, credentials.password, repr(device))
 
     def _local_secrets(self) -> LocalSecrets:
         catalog = self._catalog

@@ -45,13 +45,15 @@ class HttpProvider:
         if credentials.mqtt_client_id is not None:
             # The service may refuse one device, and accept others that have the same password.
             account += f"\0{credentials.mqtt_client_id}"  # No name contains NUL.
+        if credentials.mqtt_vhost != "/":
+            account += f"\0{credentials.mqtt_vhost}"
         async with self._guard.attempt(account, credentials.password):
             return await self._ask(credentials, trace)
 
     async def _ask(self, credentials: Password, trace: Trace) -> Principal:
         fields = {"username": credentials.user, "password": credentials.password}
         if credentials.mqtt_client_id is not None:
-            fields |= {"vhost": "/", "client_id": credentials.mqtt_client_id}
+            fields |= {"vhost": credentials.mqtt_vhost, "client_id": credentials.mqtt_client_id}
         method = self._options.method.upper()
         trace(f"sending {', '.join(fields)} by {method} to {self._url.with_query(None)}")
         async with self._request(method, urlencode(fields)) as response:

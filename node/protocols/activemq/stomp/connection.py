@@ -16,6 +16,7 @@ from functools import partial
 from node.api.admin.connections.calls import ConsumerState, client_text
 from node.base.rpc.errors import RequestRefused
 from node.base.work.steps import Steps
+from node.protocols import virtual_hosts
 from node.protocols.activemq.destinations.errors import DestinationError, error_of
 from node.protocols.activemq.destinations.service import Destinations
 from node.protocols.activemq.stomp import handshake
@@ -186,6 +187,8 @@ class StompConnection(PhasedConnection):
         connection_id = f"ID:stomp-{node.random_bytes(12).hex()}:1"
         try:
             await self.login.complete(handshake.credentials_in(frame))
+            vhost = await handshake.virtual_host_in(frame, node, self.login.new_context())
+            await virtual_hosts.enter(node, vhost, self.login)
             client = self._destinations.connect(
                 connection_id, self.login.new_context, self._on_client_lost
             )
@@ -194,6 +197,9 @@ class StompConnection(PhasedConnection):
                 await client.claim_client_id(client_id)
         except RequestRefused as refused:
             raise FatalError(f"the login was refused: {error_of(refused).text}") from None
+        except virtual_hosts.UnknownVirtualHost as error:
+            advice = "if it is the broker's name, send host:/ or add it to http_allowed_hosts"
+            raise FatalError(f"{error}; {advice}") from None
         except DestinationError as error:
             raise FatalError(error.text) from None
         self.activity.name = client_text(client_id or "")

@@ -19,13 +19,17 @@ from node.base.work.steps import slices
 from node.protocols.http.exchange import JsonReply
 from node.protocols.http.rabbitmq.bindings import stored_bindings
 from node.protocols.http.rabbitmq.call import ManagementCall, no_content
-from node.protocols.http.rabbitmq.connections import all_connections
 from node.protocols.http.rabbitmq.exchanges import all_exchanges
 from node.protocols.http.rabbitmq.vhosts import own_namespace, require_hosts
 from node.v1 import provisioning_pb2 as provisioning
-from node.v1.virtual_hosts_pb2 import DeleteVirtualHostRequest
+from node.v1.virtual_hosts_pb2 import DeleteVirtualHostRequest, PutVirtualHostRequest, VirtualHost
 from quorumq.v1 import queues_pb2, routing_pb2, security_pb2
-from quorumq.v1.connections_pb2 import CloseConnectionRequest, ConnectionInfo
+from quorumq.v1.connections_pb2 import (
+    CloseConnectionRequest,
+    ConnectionFilter,
+    ConnectionInfo,
+    ListConnectionsRequest,
+)
 from quorumq.v1.mqtt_pb2 import ListMqttMappingsRequest
 from quorumq.v1.policies_pb2 import DeletePolicyRequest
 
@@ -47,9 +51,19 @@ async def delete_vhost(call: ManagementCall) -> JsonReply:
     await _close_connections(call)
     await _delete_queues(call)
     await _delete_routing(call)
+    await _keep_one_defined(call)
     settings = DeleteVirtualHostRequest(namespace=host.namespace)
     await call.api.virtual_hosts.delete_virtual_host(settings, call.context)
     return no_content()
+
+
+async def _keep_one_defined(call: ManagementCall) -> None:
+    """Defines `/` in place of the last virtual host. With none defined, the STOMP and MQTT clients
+    of the deleted one would be admitted to `/` when they reconnect."""
+    hosts = call.api.virtual_hosts
+    if list(hosts.defined()) == [call.namespace]:
+        default = PutVirtualHostRequest(host=VirtualHost(namespace=DEFAULT_NAMESPACE))
+        await hosts.put_virtual_host(default, call.context)
 
 
 async def _check_caller(call: ManagementCall) -> None:
@@ -108,7 +122,9 @@ async def _close_connections(call: ManagementCall) -> None:
         with ignoring("SESSION_NOT_FOUND"):
             await call.api.admin.close_connection(request, call.context)
 
-    own = [one for one in await all_connections(call) if one.namespace == call.namespace]
+    listing = ListConnectionsRequest(filter=ConnectionFilter(namespace=call.namespace))
+    found = await call.all_pages(call.api.admin.list_connections, listing, "connections")
+    own = [one for one in found if one.namespace == call.namespace]
     await for_each(own, close, _AT_ONCE)
 
 
