@@ -83,6 +83,8 @@ class ClusterState:
             self.caller = await client.security.whoami()
             for section in (s.USERS, s.ACLS):
                 await self._add(section, await _list_access(client, section))
+        if file.of(s.QUOTAS):
+            await self._add(s.QUOTAS, await _list_access(client, s.QUOTAS))
 
     async def _load_routing(self, client: Client) -> None:
         exchanges = await client.routing.list_exchanges()

@@ -38,7 +38,7 @@ class Export(Definitions):
             return permission_item(value)
         if item.kind == "virtual host":
             return host_item(self.vhosts[item.name])
-        if item.kind == "user":
+        if item.kind in ("user", "quota"):
             return item
         vhost = self.vhosts[item.namespace]
         if item.kind in ("binding", s.SNS_SUBSCRIPTION):
@@ -70,6 +70,8 @@ def binding_item(vhost: str, source: str, target: str, routing_key: str) -> Item
 def permission_item(entry: AclEntry) -> Item:
     namespace, _, pattern = entry.topic.partition("/")
     action = AclAction.Name(entry.action).removeprefix("ACL_ACTION_").lower()
+    if entry.deny:
+        action = f"no {action}"
     return Item("permission", vhost_of(namespace), f"{entry.principal} ({action} on {pattern})")
 
 

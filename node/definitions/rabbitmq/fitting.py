@@ -34,6 +34,8 @@ async def fitted(export: Export, client: Client) -> Export:
     result = replace(export, sections=sections, findings=Findings(export.findings))
     if result.of(s.VIRTUAL_HOSTS):
         await _complete_hosts(result, client)
+    if result.of(s.QUOTAS):
+        await _complete_quotas(result, client)
     obstacles = await _fit_policies(result, client) if result.policies else {}
     await Folding(result, obstacles).run()
     if result.permissions:
@@ -56,6 +58,16 @@ async def _complete_hosts(export: Export, client: Client) -> None:
             continue
         if namespace in export.namespaces or await list_hosts(client.admin, namespace):
             del hosts[item]
+
+
+async def _complete_quotas(export: Export, client: Client) -> None:
+    """Adds the limits that RabbitMQ does not have, so that they stay."""
+    quotas = export.sections[s.QUOTAS]
+    for stored in await client.security.list_quotas():
+        item = s.QUOTAS.item(stored.quota)
+        if item in quotas:
+            stored.quota.MergeFrom(quotas[item])
+            quotas[item] = stored.quota
 
 
 async def _fit_policies(export: Export, client: Client) -> dict[Item, str]:

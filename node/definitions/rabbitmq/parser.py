@@ -7,10 +7,13 @@ missing feature, and `note` for a harmless difference.
 from __future__ import annotations
 
 import struct
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from typing import Any
 
 from node.api.auth.messages import check_user_name
+from node.api.names import escape
 from node.api.virtual_host_rules import LIMITS, changed_host
 from node.base.rpc.errors import RequestRefused
 from node.definitions.parse import sections as s
@@ -33,6 +36,7 @@ from node.protocols.amqp.vhosts import namespace_of
 from node.protocols.rabbitmq_json.access import (
     PASSWORD_ADVICE,
     RIGHTS,
+    KeyRestriction,
     UnusablePassword,
     password_hash_of,
     restricts_routing_keys,
@@ -42,9 +46,16 @@ from node.protocols.rabbitmq_json.items import PREDECLARED, Definition, InvalidD
 from node.protocols.rabbitmq_json.policy_json import STORAGE_KEYS, own_policy_identity
 from node.v1.virtual_hosts_pb2 import PutVirtualHostRequest, VirtualHost
 from quorumq.v1.routing_pb2 import Binding, ExchangeInfo
+from quorumq.v1.security_pb2 import Quota
 
 _HARMLESS_ARGUMENTS = {f"x-{key}" for key in ("queue-type", "target-group-size", *STORAGE_KEYS)}
-_QUOTA_ADVICE = "`quorumq quota set` limits a principal's connections and a namespace's partitions."
+_NOT_TOPIC_TYPES = ("direct", "fanout", "headers")  # RabbitMQ ignores their topic permissions.
+_KEYS_ADVICE = (
+    "Give the user its own exchange or topics. A deny entry that withholds the right stays until"
+    " `quorumq acl revoke --deny` removes it."
+)
+_MQTT_MAPPINGS = ("mqtt_default_vhosts", "mqtt_port_to_vhost_mapping")
+_UINT32_MAX = 2**32 - 1
 
 
 def read_export(
@@ -75,7 +86,6 @@ class _Parser:
         self._add_policies(file)
         if with_users:
             self._add_permissions(file)
-            self._report_topic_permissions(file)
             self._add_users(file)
         elif count := len(list(file.items("users"))):
             self._findings.note(
@@ -134,8 +144,12 @@ class _Parser:
                 findings.lacks(item, "This parameter has no equivalent.", "Check what uses it.")
         for parameter in file.items("global_parameters"):
             name = parameter.get("name", str)
-            if not name.startswith(("cluster_", "internal_cluster_", "imported_definition_")):
-                findings.note(Item("global parameter", "", name), "It has no equivalent.")
+            item = Item("global parameter", "", name)
+            if name in _MQTT_MAPPINGS:
+                problem = "Only the user name selects an MQTT client's virtual host."
+                findings.lacks(item, problem, "Have these clients log in as VHOST:USER.")
+            elif not name.startswith(("cluster_", "internal_cluster_", "imported_definition_")):
+                findings.note(item, "It has no equivalent.")
         for name in file.unknown_sections():
             findings.lacks(Item("section", "", name), "It is unknown.", "Check its spelling.")
 
@@ -265,36 +279,58 @@ class _Parser:
 
     def _add_permissions(self, file: DefinitionsFile) -> None:
         findings = self._findings
+        restrictions = self._key_restrictions(file)
+        blocked = {user.get("name", str) for user in file.items("users") if _is_blocked(user)}
         permissions = {}  # The last one of a user and a virtual host applies.
         for given in file.items("permissions"):
             item = Item("permission", given.vhost, given.get("user", str))
             namespace = self._use_namespace(given)
             rights = {key: given.get(key, str, "") for key in RIGHTS}
-            try:
-                check_user_name(item.name)  # In an ACL entry, `*` would stand for everyone.
-            except RequestRefused:
+            if not _is_user_name(item.name):  # In an ACL entry, `*` would stand for everyone.
                 findings.skip(item, "The user was not imported.", EDIT_ADVICE)
                 continue
-            permissions[item] = translate_permission(item.name, namespace, **rights)
-            for problem, advice in permissions[item].gaps:
+            if item.name in blocked:
+                problem = "It grants nothing, because a limit of 0 keeps its user from connecting."
+                findings.note(item, problem)
+                rights = {}
+            holder = item.name, namespace
+            permissions[holder] = translate_permission(*holder, restrictions[holder], **rights)
+            for problem, advice in permissions[holder].gaps:
                 findings.lacks(item, problem, advice)
-        for permission in permissions.values():
-            self.export.permissions.append((permission.user, permission.namespace))
+        for holder, permission in permissions.items():
+            self.export.permissions.append(holder)
             self.export.sections.setdefault(s.ACLS, {})
             for entry in permission.entries:
                 self.export.add(s.ACLS, entry)
+        for holder, own in restrictions.items():
+            if holder not in permissions:  # The user keeps whatever rights it has in the cluster.
+                for restriction in own:
+                    self.export.add(s.ACLS, restriction.denial(*holder, restriction.scope))
 
-    def _report_topic_permissions(self, file: DefinitionsFile) -> None:
-        findings = self._findings
-        for permission in file.items("topic_permissions"):
-            write = permission.get("write", str, "")
-            if not restricts_routing_keys(write, permission.get("read", str, "")):
+    def _key_restrictions(
+        self, file: DefinitionsFile
+    ) -> defaultdict[tuple[str, str], list[KeyRestriction]]:
+        """Reports the topic permissions that restrict anything, and returns their restrictions by
+        user and namespace."""
+        types = {
+            _item("exchange", one): one.get("type", str, "") for one in file.items("exchanges")
+        }
+        latest = {
+            (one.get("user", str), Item("exchange", one.vhost, one.get("exchange", str))): one
+            for one in file.items("topic_permissions")
+        }
+        restrictions = defaultdict(list)
+        for (user, exchange), given in latest.items():
+            ignores_keys = types.get(exchange) in _NOT_TOPIC_TYPES or not exchange.name
+            if ignores_keys or not _is_user_name(user):
                 continue
-            findings.lacks(
-                Item("topic permission", permission.vhost, permission.get("user", str)),
-                "Rights cannot depend on the routing key, so a right on the exchange covers all.",
-                "Use separate exchanges if the keys must stay apart.",
-            )
+            for right in ("write", "read"):
+                if restricts_routing_keys(given.get(right, str, "")):
+                    restriction = KeyRestriction(right, _stored_name(exchange.name, given))
+                    restrictions[user, self._use_namespace(given)].append(restriction)
+                    item = Item("topic permission", given.vhost, user)
+                    self._findings.lacks(item, _withheld(right, exchange.name), _KEYS_ADVICE)
+        return restrictions
 
     def _add_users(self, file: DefinitionsFile) -> None:
         findings = self._findings
@@ -314,11 +350,46 @@ class _Parser:
                 findings.note(item, str(error), PASSWORD_ADVICE)
                 password_hash = ""
             self.export.add(s.USERS, User(item.name, password_hash=password_hash))
-            if user.table("limits"):
-                findings.note(item, "Limits are not imported.", _QUOTA_ADVICE)
+            self._add_limits(item, user)
             if user.fields.get("tags"):
                 advice = "Use `quorumq acl grant NAME admin --cluster`, or describe for monitoring."
                 findings.note(item, "Management tags are not imported.", advice)
+
+    def _add_limits(self, item: Item, user: Definition) -> None:
+        """A negative limit means none, and `_add_permissions` applies a limit of 0."""
+        limits = replace(user, fields=user.table("limits"))
+        if (connections := limits.get("max-connections", int, -1)) > 0:
+            quota = Quota(principal=item.name, connections_max=min(connections, _UINT32_MAX))
+            self.export.add(s.QUOTAS, quota)
+            self._findings.note(item, "max-connections becomes a quota, which counts on each node.")
+        if limits.get("max-channels", int, -1) > 0:
+            self._findings.note(item, "max-channels has no equivalent.")
+
+
+def _is_user_name(name: str) -> bool:
+    try:
+        check_user_name(name)
+    except RequestRefused:
+        return False
+    return True
+
+
+def _is_blocked(user: Definition) -> bool:
+    return 0 in (user.table("limits").get(name) for name in ("max-connections", "max-channels"))
+
+
+def _stored_name(name: str, definition: Definition) -> str:
+    try:
+        return escape(name)
+    except RequestRefused as error:
+        raise InvalidDefinitions(f"{definition.location}: {error}") from error
+
+
+def _withheld(right: str, exchange: str) -> str:
+    problem = f"Rights cannot depend on the routing key, so {right} on {exchange} is withheld."
+    if exchange == "amq.topic":
+        problem += f" So is a {right} pattern of .*, which covers the topics of MQTT and STOMP."
+    return problem
 
 
 def _item(kind: str, definition: Definition) -> Item:

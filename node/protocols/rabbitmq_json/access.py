@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import secrets
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 from node.api.auth.imported_hashes import DIGEST_BYTES, SALT_BYTES, SaltedHash
@@ -63,9 +63,27 @@ def patterns_of(expression: str) -> list[str] | None:
     return patterns
 
 
-def restricts_routing_keys(write: str, read: str) -> bool:
-    """Returns whether the patterns of a topic permission may exclude any routing key."""
-    return not (_ANY_KEY.fullmatch(write) and _ANY_KEY.fullmatch(read))
+def restricts_routing_keys(expression: str) -> bool:
+    """Returns whether a pattern of a topic permission may exclude any routing key."""
+    return not _ANY_KEY.fullmatch(expression)
+
+
+class KeyRestriction(NamedTuple):
+    """Says that a topic permission limits a right on an exchange to some routing keys. ACL entries
+    cannot express that, so the right is withheld for all keys."""
+
+    right: str  # write or read
+    exchange: str  # in its stored spelling
+
+    @property
+    def scope(self) -> str:
+        """Returns the pattern of all that the restriction covers. RabbitMQ routes the topics of
+        MQTT and STOMP through amq.topic, whereas here any right on the namespace opens them."""
+        return "*" if self.exchange == "amq.topic" else self.exchange
+
+    def denial(self, user: str, namespace: str, pattern: str) -> AclEntry:
+        action = ACTIONS["produce" if self.right == "write" else "consume"]
+        return AclEntry(principal=user, action=action, topic=f"{namespace}/{pattern}", deny=True)
 
 
 class TranslatedPermission(NamedTuple):
@@ -79,7 +97,14 @@ class TranslatedPermission(NamedTuple):
 
 
 def translate_permission(
-    user: str, namespace: str, *, configure: str = "", write: str = "", read: str = ""
+    user: str,
+    namespace: str,
+    restrictions: Collection[KeyRestriction] = (),
+    /,
+    *,
+    configure: str = "",
+    write: str = "",
+    read: str = "",
 ) -> TranslatedPermission:
     """Converts RabbitMQ's three regular expressions to ACL entries."""
     by_right = {}
@@ -89,6 +114,14 @@ def translate_permission(
             problem = f"The {right} pattern {expression} is not a list of names and prefixes."
             gaps.append((problem, _GRANT_ADVICE))
         by_right[right] = list(dict.fromkeys(patterns or ()))
+    denials = []
+    for one in restrictions:
+        kept = [
+            pattern for pattern in by_right[one.right] if pattern not in (one.exchange, one.scope)
+        ]
+        by_right[one.right] = kept
+        if _covers(kept, one.exchange):  # Only a deny entry can make an exception to a prefix.
+            denials.append(one.denial(user, namespace, one.exchange))
     admin = []
     for pattern in by_right["configure"]:
         if _covers(by_right["write"], pattern) and _covers(by_right["read"], pattern):
@@ -108,7 +141,7 @@ def translate_permission(
         AclEntry(principal=user, action=ACTIONS[action], topic=f"{namespace}/{pattern}")
         for action, pattern in grants
     ]
-    return TranslatedPermission(user, namespace, entries, gaps)
+    return TranslatedPermission(user, namespace, entries + denials, gaps)
 
 
 def expressions_of(entries: Iterable[AclEntry]) -> dict[str, str]:

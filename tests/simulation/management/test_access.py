@@ -189,4 +189,5 @@ async def test_a_topic_permission_for_all_keys_is_accepted(cluster, api):
             ("POST", "definitions", {"topic_permissions": [given]}),
         ):
             assert (await api.status(*request) < 300) == is_accepted, request
-    assert rights_of(cluster) == set()
+        if is_accepted:
+            assert rights_of(cluster) == set()

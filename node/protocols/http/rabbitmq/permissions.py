@@ -81,7 +81,8 @@ async def delete_permission(call: ManagementCall) -> JsonReply:
 async def put_topic_permission(call: ManagementCall) -> JsonReply:
     """Accepts one that allows every key. That equals having none, so nothing is stored."""
     await _grantee(call)
-    if restricts_routing_keys(_expression(call, "write"), _expression(call, "read")):
+    expressions = _expression(call, "write"), _expression(call, "read")
+    if any(map(restricts_routing_keys, expressions)):
         text = "rights cannot depend on the routing key; use separate exchanges"
         raise RequestRefused("BAD_REQUEST", text)
     return no_content(is_created=True)
