@@ -292,7 +292,9 @@ class StepRunner:
                 else:
                     report.abort.cause = _cause(attempt.failure.error)
                     report.abort.message = attempt.failure.error.message
-                outcome = await self._report(report, Deadline(max(HOLD_S, deadline.left_s())))
+                # A backup can delay a commit. Giving up would abort it before its timeout.
+                timeout_s = command.begin_step.timeout_ms / 1000
+                outcome = await self._report(report, Deadline(HOLD_S + timeout_s))
                 transaction.state = outcome.state
                 transaction.abort_cause = outcome.abort_cause
                 transaction.abort_message = outcome.abort_message
