@@ -153,6 +153,7 @@ def _print_promotion(promotion: pb.MirrorPromotion, *, is_drain: bool) -> None:
     elif promotion.complete_until_ms:
         until = shown_time(promotion.complete_until_ms)
         print(f"It has everything that the source had acknowledged before {until}.")
+        print("A job that a worker passed on after that time, outside a transaction, may be lost.")
     else:
         print("The copy was not known to be complete at any time.")
     if promotion.missing_records or not is_drain:  # Not every source reports its queues' lengths.
