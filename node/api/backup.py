@@ -36,6 +36,7 @@ class BackupApi:
         self.export_records = query("ExportRecords", exporter.export_records, EXPORT_ALL)
         self.inspect_partition = query("InspectPartition", exporter.inspect_partition, EXPORT_ALL)
         self.hold_commits = audited("HoldCommits", exporter.hold_commits, EXPORT_ALL)
+        self.hold_settlements = audited("HoldSettlements", exporter.hold_settlements, EXPORT_ALL)
         self.begin_restore = audited("BeginRestore", importer.begin_restore, IMPORT_ALL)
         self.import_catalog = audited("ImportCatalog", importer.import_catalog, IMPORT_ALL)
         self.import_partition = query("ImportPartition", importer.import_partition, IMPORT_ALL)

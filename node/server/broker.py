@@ -122,7 +122,7 @@ class Broker:
         self._corrector = TimeCorrector(
             self.replicas, cluster.time, interval_ms=options.retention_interval_ms
         )
-        self.router = PartitionRouter(cluster, catalog, self.replicas)
+        self.router = PartitionRouter(cluster, catalog, self.replicas, gate.settlement_holds)
         self.maintenance = LeaderMaintenance(
             self.replicas, catalog, damaged=self._repair, interval_ms=options.retention_interval_ms
         )

@@ -16,6 +16,8 @@ from tests.tidy.source import product_sources, snippet, within
 
 # Each place has the first machine version whose nodes do not need it, which may be the next one.
 FALLBACKS = {
+    "node/cli/backup/cut.py:_capture_together": 31,
+    "node/messaging/backup/settlement_holds.py:hold_settlements": 31,
     "node/delivery/dead_letters/redriver.py:selective_step": 31,
     "node/messaging/policies/impact.py:knows_own_settings": 31,
 }

@@ -108,6 +108,14 @@ def decompressed_bytes(batch: bytes | memoryview) -> int:
     return len(batch) - len(envelope.compressed) + envelope.uncompressed_bytes
 
 
+def has_compressed_records(batch: bytes) -> bool:
+    """Returns whether a batch is compressed. The encoded body of a Kafka batch need not be."""
+    envelope = parse(wire.OpaqueRecordBatch, batch)
+    if envelope.codec == CODEC_KAFKA:
+        return is_compressed(envelope.compressed)
+    return envelope.HasField("compressed")
+
+
 def is_sent_as_stored(features: int, *, accepts_zstd: bool) -> bool:
     """Returns whether a client can read a batch with these features. Others need `as_sent`."""
     return not features & (KAFKA_ENCODED if accepts_zstd else COMPRESSED)

@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 import zstandard
 
 from node.base.records.batches import open_batch, select_records
-from node.base.records.compression import COMPRESSED, decompressed
+from node.base.records.compression import COMPRESSED, decompressed, has_compressed_records
 from node.base.records.deaths import LETTER_PREFIX
 from node.base.records.ingest import CODEC_ZSTD, BatchRefused, is_costly, parse
 from node.partition.offset_bits import offsets_of
@@ -74,16 +74,38 @@ def surviving(batch: bytes, removed: int) -> tuple[int | None, bytes]:
     return deltas[kept[0]], select_records(opened, kept)
 
 
-def shrunk(batch: bytes, removed: int, *, saving_min: float = 0.0) -> bytes | None:
-    """Returns the batch without the `removed` offset deltas, compressed if it was. Returns None
-    unless that saves more than the given share of its records' bytes, and some records survive."""
+def erased(batch: bytes, span: int, removed: int) -> bytes:
+    """Returns a batch of `span` offsets without the `removed` offset deltas, even if that makes it
+    larger. It is compressed if it was, and empty if no record is left."""
+    survivors = span - removed.bit_count()
+    if not (survivors and batch):
+        return b""
+    if not removed or batch_count(batch) == survivors:
+        return batch
     opened = open_batch(batch)
-    deltas = _deltas(opened)
+    kept = _kept_indexes(_deltas(opened), removed)
+    return _with_only(opened, kept, compresses=has_compressed_records(batch)) if kept else b""
+
+
+def shrunk(batch: bytes, removed: int, *, saving_min: float = 0.0) -> bytes | None:
+    """Works like `erased`, but returns None unless that saves more than the given share of the
+    records' bytes, and some records survive."""
+    opened = open_batch(batch)
     records = opened.records.records
-    kept = _kept_indexes(deltas, removed)
+    kept = _kept_indexes(_deltas(opened), removed)
     listed = wire.OpaqueRecordList(records=[records[index] for index in kept])
     if not kept or listed.ByteSize() >= (1 - saving_min) * opened.records.ByteSize():
         return None
+    is_encoded = parse(wire.OpaqueRecordBatch, batch).HasField("compressed")
+    data = _with_only(opened, kept, compresses=is_encoded)
+    return data if len(data) < len(batch) else None
+
+
+def _with_only(opened: wire.OpaqueRecordBatch, kept: list[int], *, compresses: bool) -> bytes:
+    """Returns the batch with only the records at these indexes, at their former offset deltas."""
+    deltas = _deltas(opened)
+    records = opened.records.records
+    listed = wire.OpaqueRecordList(records=[records[index] for index in kept])
     result = wire.OpaqueRecordBatch(
         record_count=len(kept),
         features=opened.features,
@@ -92,14 +114,13 @@ def shrunk(batch: bytes, removed: int, *, saving_min: float = 0.0) -> bytes | No
     )
     if opened.key_hashes:
         result.key_hashes.extend(opened.key_hashes[index] for index in kept)
-    if parse(wire.OpaqueRecordBatch, batch).HasField("compressed"):
+    if compresses:
         body = listed.SerializeToString()
         result.compressed = zstandard.compress(body)
         result.codec = CODEC_ZSTD
         result.uncompressed_bytes = len(body)
         result.features |= COMPRESSED
-    data = result.SerializeToString()
-    return data if len(data) < len(batch) else None
+    return result.SerializeToString()
 
 
 def padded(batch: records_pb2.RecordBatch, span: int) -> records_pb2.RecordBatch:

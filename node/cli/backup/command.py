@@ -151,6 +151,8 @@ def create_backup(rate: int | None, allow_clear_text: bool, **store_options: Any
     store = _open(**store_options, creates=True)
     backup, creation = run(work)
     result = {**_summary(backup), "written_bytes": creation.written_bytes}
+    for warning in creation.warnings:
+        failures.warn(warning)
     _show_with_omissions(result, creation.left_out)
 
 

@@ -55,6 +55,10 @@ class BackupCreation:
     def written_bytes(self) -> int:
         return self._destination.written_bytes
 
+    @property
+    def warnings(self) -> list[str]:
+        return self._cut.warnings
+
     async def run(self) -> Manifest:
         began_at_ms = time.time_ns() // 1_000_000
         at_start = await self._cut.read_catalog()

@@ -1,17 +1,24 @@
 """Copies all partitions so that they agree with each other and with one reading of the catalog.
 
 A *capture* is a snapshot of one partition, which its leader keeps while it is copied. A *letter* is
-a dead letter, or a redriven one, that moves between partitions. A *hold* delays letters or commits.
+a dead letter, or a redriven one, that moves between partitions. A *hold* delays settlements,
+letters or commits.
 
-Partitions are captured at different times. A dead letter would be lost if it reached its new
-partition after that one's capture, and left its old partition before that one's. Redrives and retry
-cycles travel both ways, so no order of captures is safe. Likewise, a partition that was captured
-before its topic grew lacks records that precede those of the added partitions.
+Partitions are captured at different times. A job would be lost if a worker published its result
+after that partition's capture, and acknowledged the job before its own partition's capture. So
+would a dead letter. Jobs and letters travel both ways, so no order of captures is safe. Likewise, a
+partition that was captured before its topic grew lacks records that precede those of the added
+partitions.
 
 The first copy is therefore followed by rounds. Each reads the catalog, asks every partition whether
 it has received a letter since its capture, and captures the outdated ones again. No route has to be
 predicted. To let the rounds end, partitions accept no letters until a round finds nothing outdated.
 The new captures are copied only after that, while letters move again.
+
+A worker's result looks like any other record, and producers must not wait. A round that takes
+captures therefore holds all settlements instead, and then also captures each partition that has
+received a record. Every settlement in the captures is older than that hold, and every record that
+is older than the hold is in the captures. A job may thus be repeated, but it is never lost.
 
 A transaction would be torn if it committed between the captures of two of its partitions. If a
 transaction has ended anywhere, the rounds therefore run while the coordinators hold commits. A
@@ -29,7 +36,7 @@ letters (small_topics.py).
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -40,6 +47,7 @@ from node.cli.backup.calls import BackupCalls, ClusterCatalog, PartitionId, plac
 from node.cli.backup.commit_hold import CommitHold
 from node.cli.backup.errors import BackupFailed
 from node.cli.backup.partition_copy import CopiedPartition, Destination, PartitionCopy
+from node.cli.backup.settlement_hold import HOLD_S, SettlementHold, settlements_held
 from node.cli.backup.small_topics import SmallTopics
 from node.cli.backup.topology import dead_letter_exchanges
 from node.cli.backup.transfer import CALLS_AT_ONCE, Pace, TransferProgress
@@ -48,7 +56,7 @@ from node.store.metadata.objects.schedule_sessions import awaited_session
 from node.v1 import backup_pb2 as pb
 from node.v1.catalog_pb2 import SUBSCRIPTION_KIND_QUEUE, Topic
 from node.v1.objects_pb2 import StoredObject
-from quorumq.errors import QuorumqError, TopicNotFound
+from quorumq.errors import FeatureNotEnabled, QuorumqError, TopicNotFound
 
 COPIES_AT_ONCE = 4
 # This many captures may wait to be copied.
@@ -62,11 +70,20 @@ _FOLLOW_EVERY_S = 2.0
 # Before anything is held, small topics are copied again until only a few have changed.
 _CATCH_UPS_MAX = 5
 _CAUGHT_UP_TOPICS = 500
+# A hold on settlements may last this long. That doubles each time that it has not sufficed.
+_HELD_S_PER_CHANGE = 0.02
+_HELD_S_PER_PARTITION = 0.002
 _NAMED_TOPICS_MAX = 10
 _SENDERS_AT_ONCE = 4  # Each needs a capture.
 
 # For each queue that has given up records: its next dead-letter number, and how many wait.
 _Progress = dict[str, tuple[int, int]]
+_States = dict[PartitionId, pb.InspectPartitionResponse]  # Deleted partitions are missing.
+
+_UPGRADING = (
+    "a node runs release 0.9.0, which cannot pause acknowledgements, so this backup may lack jobs"
+    " that workers passed on while it ran; take another one after the upgrade"
+)
 
 
 class _Round(NamedTuple):
@@ -76,7 +93,7 @@ class _Round(NamedTuple):
     catalog: ClusterCatalog
     places: dict[PartitionId, Topic]
     suspects: set[PartitionId]  # See UnnumberedLetters.
-    partitions: dict[PartitionId, pb.InspectPartitionResponse]  # Deleted ones are missing.
+    partitions: _States
 
 
 class ConsistentCut:
@@ -87,6 +104,7 @@ class ConsistentCut:
     ) -> None:
         self.copied: dict[PartitionId, CopiedPartition] = {}
         self.small = SmallTopics(calls, destination, pace, progress)
+        self.warnings: list[str] = []
         self._calls = calls
         self._last_old_topic = 0  # the highest number at the start
         self._progress = progress
@@ -101,6 +119,7 @@ class ConsistentCut:
         self._holding = asyncio.Lock()  # A renewal must not overtake the release.
         self._commits = CommitHold(calls)
         self._needs_commit_hold = False  # Once it is set, it stays so.
+        self._failed_settlement_holds = 0
         self._schedules = EarliestSchedules()
         self._since_commit_hold: set[PartitionId] = set()  # These were captured after it began.
 
@@ -115,6 +134,7 @@ class ConsistentCut:
                 tasks.start(self._keep_following(), name="transfers")
                 await self._copy_whole("copying", places_of(first.rows.topics))
                 await self._copy_small()
+                await self._catch_up(first)
                 tasks.start(self._keep_renewing(), name="letter holds")
                 tasks.start(self._commits.keep_renewing(), name="commit hold")
                 catalog = await self._converge()
@@ -133,12 +153,23 @@ class ConsistentCut:
     async def read_catalog(self) -> ClusterCatalog:
         return await self._calls.steady_catalog(self.small.listed_rows)
 
+    async def _read_topics(self) -> Sequence[Topic]:
+        return (await self._calls.catalog(("topics",), self.small.listed_rows)).rows.topics
+
+    async def _catch_up(self, catalog: ClusterCatalog) -> None:
+        """Copies the changed partitions again if there are too many to keep their captures open.
+        They are then copied while settlements are held, so little must be left to copy."""
+        places = places_of(catalog.rows.topics)
+        if len(places) > OPEN_CAPTURES_MAX:
+            written = self._written(places, await self._inspect(places))
+            if len(written) > OPEN_CAPTURES_MAX:
+                await self._copy_whole("copying changes", written)
+
     async def _copy_small(self) -> None:
         """Copies the small shared topics, and those that turn out to be large."""
         for _ in range(_CATCH_UPS_MAX if self.small.places else 0):
             count = await self.small.copy_changed("copying small topics")
-            topics = (await self._calls.catalog(("topics",), self.small.listed_rows)).rows.topics
-            places = places_of(topic for topic in topics if topic.is_shared)
+            places = places_of(topic for topic in await self._read_topics() if topic.is_shared)
             if large := {place: t for place, t in places.items() if place not in self.copied}:
                 await self._copy_whole("copying", large)
             if count <= _CAUGHT_UP_TOPICS and not large:
@@ -155,8 +186,10 @@ class ConsistentCut:
 
     async def _converge(self) -> ClusterCatalog:
         """Runs rounds until no capture is outdated, and returns the catalog of the last round."""
+        has_all_results = False  # The captures have each record that preceded one of their acks.
         for number in range(_ROUNDS_MAX):
-            is_hold_new = await self._hold_commits_if_needed()
+            if await self._hold_commits_if_needed():
+                has_all_results = False  # A commit may have acknowledged records meanwhile.
             survey = await self._survey(number)
             has_transactions = any(now.last_transaction for now in survey.partitions.values())
             if not self._needs_commit_hold and (has_transactions or self._has_transactional_data()):
@@ -164,10 +197,9 @@ class ConsistentCut:
                 continue
             is_small_outdated = self.small.misses_letters
             outdated = self._collect_outdated(survey)
-            if outdated or is_small_outdated or (is_hold_new and self.small.misses_transactions):
+            if outdated or is_small_outdated or not has_all_results:
                 await self._hold_letters(survey)
-                await self._capture(outdated)
-                await self.small.copy_changed("copying changes")
+                has_all_results = await self._capture_together(survey, outdated)
             elif await self.small.copy_new():
                 has_hold_lasted = await self._end_holds(survey.catalog)
                 outdated = {place: t for place, t in survey.places.items() if place in self._lost}
@@ -196,15 +228,56 @@ class ConsistentCut:
         self._schedules.note(catalog.rows)
         if suspects := await self._unnumbered.possible_receivers(catalog.rows):
             self.small.outdate_all()
-        survey = _Round(number, catalog, places_of(catalog.rows.topics), suspects, partitions={})
+        places = places_of(catalog.rows.topics)
+        partitions = await self._inspect(places)
+        await self.small.inspect()
+        return _Round(number, catalog, places, suspects, partitions)
+
+    async def _inspect(self, places: Iterable[PartitionId]) -> _States:
+        states: _States = {}
 
         async def inspect(place: PartitionId) -> None:
             with suppress(TopicNotFound):
-                survey.partitions[place] = await self._calls.inspect(place)
+                states[place] = await self._calls.inspect(place)
 
-        await for_each(survey.places, inspect, CALLS_AT_ONCE)
-        await self.small.inspect()
-        return survey
+        await for_each(places, inspect, CALLS_AT_ONCE)
+        return states
+
+    def _written(
+        self, places: dict[PartitionId, Topic], states: _States
+    ) -> dict[PartitionId, Topic]:
+        """Returns the partitions that have received records since their latest captures."""
+        return {
+            place: places[place]
+            for place, now in states.items()
+            if now.next_offset > self._summary(place).next_offset
+        }
+
+    async def _capture_together(self, survey: _Round, outdated: dict[PartitionId, Topic]) -> bool:
+        """Holds settlements, and captures the outdated partitions and all that have new records.
+        Returns False if a settlement may have passed."""
+        changes = len(self._written(survey.places, survey.partitions)) + self.small.count_changed()
+        held_s = changes * _HELD_S_PER_CHANGE + len(survey.places) * _HELD_S_PER_PARTITION
+        held_s_max = (HOLD_S + held_s) * 2**self._failed_settlement_holds
+        try:
+            async with settlements_held(self._calls, held_s_max) as hold:
+                with self._pace.deferred():
+                    await self._capture_changes(outdated, hold)
+        except FeatureNotEnabled:
+            self.warnings = [_UPGRADING]
+            await self._capture_changes(outdated, SettlementHold(frozenset()))
+            return True
+        self._failed_settlement_holds += not hold.is_intact
+        return hold.is_intact
+
+    async def _capture_changes(
+        self, outdated: dict[PartitionId, Topic], hold: SettlementHold
+    ) -> None:
+        topics = await self._read_topics()  # A result may have gone to a new topic.
+        if await self.small.copy_changed("copying changes", hold):
+            topics = await self._read_topics()  # Some may have proved large.
+        places = places_of(topics)
+        await self._capture(outdated | self._written(places, await self._inspect(places)), hold)
 
     def _collect_outdated(self, survey: _Round) -> dict[PartitionId, Topic]:
         """Returns the partitions to capture again. If letters have moved, it also stops trusting
@@ -292,15 +365,16 @@ class ConsistentCut:
             return
         await self._copy_whole("copying new partitions", new)
         if failed := {place.topic_id for place in new if place not in self.copied}:
-            present = (await self._calls.catalog(("topics",), self.small.listed_rows)).rows.topics
-            deleted = failed - {topic.topic_id for topic in present}
+            deleted = failed - {topic.topic_id for topic in await self._read_topics()}
             remaining = [topic for topic in catalog.rows.topics if topic.topic_id not in deleted]
             del catalog.rows.topics[:]
             catalog.rows.topics.extend(remaining)
 
-    async def _capture(self, places: dict[PartitionId, Topic]) -> None:
-        """Captures partitions again. If there are too many to keep open, the earlier ones are
-        copied while letters wait."""
+    async def _capture(
+        self, places: dict[PartitionId, Topic], hold: SettlementHold | None = None
+    ) -> None:
+        """Captures partitions again, and has `hold` check each capture. If there are too many to
+        keep open, the earlier ones are copied while the holds last."""
 
         async def capture(place: PartitionId) -> None:
             if (earlier := self._open.pop(place, None)) is not None:
@@ -310,6 +384,8 @@ class ConsistentCut:
             with suppress(TopicNotFound):
                 self._held[place] = None
                 await copy.capture(holds_letters=True)
+                if hold is not None:
+                    hold.check(copy.summary.settlement_holds)
                 self._open[place] = copy
                 self._epochs[place] = places[place].partition_epoch
                 self._lost.remove(place)
@@ -373,7 +449,7 @@ def _kept_changing(topics: Iterable[str], *, is_upgrading: bool) -> BackupFailed
     shown = ", ".join(names[:_NAMED_TOPICS_MAX]) + (f" and {more} more" if more > 0 else "")
     advice = "run it again to continue"
     if not names:
-        text = f"no backup was written, because commits could not be held long enough; {advice}"
+        text = f"no backup was written, because consumers could not be paused long enough; {advice}"
         return BackupFailed("UNAVAILABLE", text)
     if is_upgrading:
         advice = "dead-letter exchanges can be paused only once all nodes have been upgraded"

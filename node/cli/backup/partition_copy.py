@@ -16,6 +16,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from operator import itemgetter
 
 from node.base.work.steps import slices
 from node.cli.backup import manifest, reader
@@ -61,6 +62,7 @@ class Destination:
         self.store = store
         self.written_bytes = 0
         self.names: set[str] = set()
+        self.copied_names: set[str] = set()  # those that this backup has read from the cluster
         self.chunks: defaultdict[str, list[Chunk]] = defaultdict(list)  # by folder
         self._progress = progress
 
@@ -74,6 +76,7 @@ class Destination:
         return {name for name, size in sizes.items() if size == manifest.size_of(name)}
 
     async def put(self, name: str, data: bytes) -> None:
+        self.copied_names.add(name)
         if name not in self.names:
             await asyncio.to_thread(self.store.put, name, data)
             self.written_bytes += len(data)
@@ -204,7 +207,8 @@ class PartitionCopy:
         records. Those were appended later, so this compares the append time of each chunk's last
         live offset with the times in the chunk's name.
         """
-        probes = _last_live_offsets(self._destination.chunks[self._folder], ranges)
+        stored = self._destination.chunks[self._folder]
+        probes = _last_live_offsets([one for one in stored if self._is_clean(one, ranges)], ranges)
         reusable: list[Chunk] = []
         for part in slices(probes, _PROBES_MAX):
             chunks, offsets = zip(*part, strict=True)
@@ -213,11 +217,20 @@ class PartitionCopy:
             reusable += (chunk for chunk, ms in pairs if chunk.first_ms <= ms <= chunk.last_ms)
         return reusable
 
+    def _is_clean(self, chunk: Chunk, ranges: list[tuple[int, int]]) -> bool:
+        """Returns whether a chunk is free of the records that were removed before this backup."""
+        if chunk.name in self._destination.copied_names:
+            return True
+        if self.summary.compaction_serial:
+            return False
+        at = bisect_right(ranges, chunk.first, key=itemgetter(0)) - 1
+        return at >= 0 and min(chunk.end, self.summary.next_offset) <= ranges[at][1]
+
     async def _copy_chunk(self, offset: int, end: int) -> Chunk:
         """Stores the batches from the one that contains `offset` on, up to CHUNK_BYTES."""
         data = bytearray()
         digest = hashlib.sha256()
-        first_offset = 0
+        first_offset = offset  # The first batch lacks any records below it.
         first_ms = 0
         last_ms = 0
         while offset < end and len(data) < CHUNK_BYTES:
@@ -228,7 +241,6 @@ class PartitionCopy:
             if not batches:
                 raise CaptureOutdated
             if not data:
-                first_offset = batches[0].base_offset
                 first_ms = batches[0].append_time_ms
             for batch in batches:
                 last_ms = batch.append_time_ms

@@ -1,9 +1,9 @@
 """Copies small shared topics hundreds at a time, and finds those that have to be copied again.
 
-A copy becomes outdated when its topic receives a dead letter or ends a transaction, because it
-would then disagree with the copies of other topics. Each group reports these changes. ConsistentCut
-(cut.py) calls `inspect` and `copy_changed` until the copies agree, and create.py then turns
-`latest_copies` into packs.
+A copy becomes outdated when its topic receives a record or ends a transaction, because it may then
+disagree with the copies of other topics. Each group reports these changes. ConsistentCut (cut.py)
+calls `inspect` and `copy_changed` until the copies agree, and create.py then turns `latest_copies`
+into packs.
 
 The first LISTED_MAX shared topics and the large ones are *listed*: their rows join each reading of
 the catalog, and they are copied like any other topic. All others are *small*. To save memory, this
@@ -25,6 +25,7 @@ from node.base.rpc import backup_methods as methods
 from node.base.rpc.fan_out import for_each
 from node.cli.backup.calls import BackupCalls, PartitionId
 from node.cli.backup.partition_copy import Destination
+from node.cli.backup.settlement_hold import SettlementHold
 from node.cli.backup.transfer import CALLS_AT_ONCE, Pace, TransferProgress
 from node.store.metadata.shared.model import slot_of_instance
 from node.v1 import backup_pb2 as pb
@@ -57,16 +58,21 @@ class _Group:
     uncopied: array[int] = field(default_factory=_numbers)  # Topics that have no copy yet.
     copies: list[CopiedInstances] = field(default_factory=list)  # oldest first
     recopied: set[int] = field(default_factory=set)  # Topics that may be in several copies.
-    # These two map each topic that has changed since its copy to the log index of its last change.
+    # These map each topic that has changed since its copy to the log index of its last change.
+    changed_by_write: dict[int, int] = field(default_factory=dict)
     changed_by_dead_letter: dict[int, int] = field(default_factory=dict)
     changed_by_transaction: dict[int, int] = field(default_factory=dict)
-    inspected_index: int = 0  # The two maps cover the group's log up to this index.
+    inspected_index: int = 0  # The maps cover the group's log up to this index.
     has_unknown_changes: bool = False  # The maps are incomplete, so every copy counts as outdated.
     inspecting: asyncio.Lock = field(default_factory=asyncio.Lock)
 
+    @property
+    def changes(self) -> tuple[dict[int, int], ...]:
+        return self.changed_by_write, self.changed_by_dead_letter, self.changed_by_transaction
+
     def forget_changes(self, numbers: list[int], copied_at_index: int) -> None:
         """Forgets the changes to these topics that a copy at this log index includes."""
-        for changes in (self.changed_by_dead_letter, self.changed_by_transaction):
+        for changes in self.changes:
             if not changes:
                 continue
             for number in numbers:
@@ -147,6 +153,7 @@ class SmallTopics:
             changes = await self._calls.call(methods.LIST_TRANSFERS, request)
             group.inspected_index = changes.index
             group.has_unknown_changes |= not changes.is_complete
+            group.changed_by_write.update(dict.fromkeys(changes.written, changes.index))
             group.changed_by_dead_letter.update(changes.letters)
             group.changed_by_transaction.update(changes.transactions)
             self.has_transactions |= bool(changes.transactions)
@@ -163,12 +170,15 @@ class SmallTopics:
             for group in self._groups.values()
         )
 
-    @property
-    def misses_transactions(self) -> bool:
-        """Whether a copy lacks the end of a transaction, as of the last inspection."""
-        return any(
-            self._only_small(group.changed_by_transaction) for group in self._groups.values()
-        )
+    def count_changed(self) -> int:
+        """Returns how many topics have changed since their copies, as of the last inspection."""
+        return sum(len(self._changed(group)) for group in self._groups.values())
+
+    def _changed(self, group: _Group) -> set[int]:
+        changed = {number for changes in group.changes for number in self._only_small(changes)}
+        if group.has_unknown_changes:
+            changed.update(number for copy in group.copies for number in copy.numbers)
+        return changed
 
     def _only_small(self, numbers: Iterable[int]) -> list[int]:
         """Filters out listed topics, and those that were deleted before the backup."""
@@ -178,24 +188,21 @@ class SmallTopics:
         at = bisect_left(self._found, number)
         return at < len(self._found) and self._found[at] == number
 
-    async def copy_changed(self, stage: str) -> int:
-        """Copies the topics that are new or have changed, and returns their number."""
+    async def copy_changed(self, stage: str, hold: SettlementHold | None = None) -> int:
+        """Copies the topics that are new or have changed, and returns their number. `hold` checks
+        each copy."""
         await self.inspect()
         wanted = []
         for group in self._groups.values():
-            changed = {
-                *self._only_small(group.changed_by_dead_letter),
-                *self._only_small(group.changed_by_transaction),
-            }
+            changed = self._changed(group)
             if group.has_unknown_changes:  # Start over with all topics of the group.
-                changed.update(number for copy in group.copies for number in copy.numbers)
                 group.copies = []
                 group.recopied = set()
                 group.has_unknown_changes = False
             elif group.copies:
                 group.recopied |= changed
             wanted.append((group, _numbers(sorted(changed.union(group.uncopied)))))
-        return await self._copy(stage, wanted)
+        return await self._copy(stage, wanted, hold)
 
     async def copy_new(self) -> bool:
         """Copies the topics that have no copy. Returns False if any proved large and is listed."""
@@ -204,7 +211,12 @@ class SmallTopics:
         await self._copy("copying new topics", wanted)
         return len(self._listed) == listed_before
 
-    async def _copy(self, stage: str, wanted: list[tuple[_Group, array[int]]]) -> int:
+    async def _copy(
+        self,
+        stage: str,
+        wanted: list[tuple[_Group, array[int]]],
+        hold: SettlementHold | None = None,
+    ) -> int:
         """Copies the given topics of each group, and returns their count."""
 
         async def copy(item: tuple[_Group, array[int]]) -> None:
@@ -212,7 +224,7 @@ class SmallTopics:
             group.uncopied = _numbers()
             for chunk in _chunks(numbers):
                 while chunk:
-                    copied_count = await self._copy_some(group, chunk)
+                    copied_count = await self._copy_some(group, chunk, hold)
                     del chunk[:copied_count]
 
         if count := sum(len(numbers) for _, numbers in wanted):
@@ -220,10 +232,14 @@ class SmallTopics:
             await for_each(wanted, copy, _GROUPS_AT_ONCE)
         return count
 
-    async def _copy_some(self, group: _Group, numbers: list[int]) -> int:
+    async def _copy_some(
+        self, group: _Group, numbers: list[int], hold: SettlementHold | None
+    ) -> int:
         """Copies as many leading topics as one response holds, and returns their count."""
         request = pb.ExportInstancesRequest(place=group.place.message(), numbers=numbers)
         response = await self._calls.call(methods.EXPORT_INSTANCES, request)
+        if hold is not None:
+            hold.check(response.settlement_holds)
         self._listed.update(response.large)
         self.has_transactions |= response.has_transactions
         data = response.instances

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 CALLS_AT_ONCE = 16  # for calls that move no records
@@ -35,10 +36,20 @@ class Pace:
     def __init__(self, bytes_per_s: int) -> None:
         self._bytes_per_s = bytes_per_s
         self._free_at = 0.0
+        self._is_deferred = False
+
+    @contextmanager
+    def deferred(self) -> Iterator[None]:
+        """Lets the block run at full speed. What it spends delays the work that follows it."""
+        self._is_deferred = True
+        try:
+            yield
+        finally:
+            self._is_deferred = False
 
     async def spend(self, size: int, *, batches: int = 0) -> None:
         if self._bytes_per_s:
             now = asyncio.get_running_loop().time()
             start = max(now, self._free_at)
             self._free_at = start + (size + batches * _BATCH_COST_BYTES) / self._bytes_per_s
-            await asyncio.sleep(start - now)
+            await asyncio.sleep(0 if self._is_deferred else start - now)

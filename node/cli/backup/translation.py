@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
 
-from node.base.records.sparse import shrunk
+from node.base.records.sparse import erased
 from node.cli.backup import packs, reader
 from node.cli.backup.manifest import FileSource, Manifest
 from node.partition.commands import ADDRESSED, LogPlace, PositionCommit, TransactionRef
@@ -90,7 +90,7 @@ class Translation:
         self, machine: PartitionMachine, batches: Iterable[pb.BackupBatch]
     ) -> None:
         """Addresses redriven batches to the new ids of their subscriptions, and cuts out the
-        compacted or aborted records whose space had not been freed yet."""
+        records that were compacted or aborted after their batch had been copied."""
         for batch in batches:
             if batch.features & ADDRESSED:
                 columns = command_pb2.Columns.FromString(batch.columns)
@@ -98,7 +98,9 @@ class Translation:
                 columns.subscription_id = self.subscription_ids.get(old_id, old_id)
                 batch.columns = columns.SerializeToString()
             if machine.compacted:
-                _cut_removed_records(machine, batch)
+                count = batch.record_count
+                removed = machine.compacted.bits(batch.base_offset, count)
+                batch.batch = erased(batch.batch, count, removed)
 
     def translate_state(self, machine: PartitionMachine) -> bytes:
         """Returns the state for FinishImport. The machine cannot be used afterwards."""
@@ -131,14 +133,6 @@ class Translation:
                 machine.positions.commit(
                     commit, next_offset=machine.next_offset, log_time_ms=machine.log_time_ms
                 )
-
-
-def _cut_removed_records(machine: PartitionMachine, batch: pb.BackupBatch) -> None:
-    first_live_offset = machine.live_offset(batch.base_offset)
-    if first_live_offset >= batch.base_offset + batch.record_count:
-        batch.batch = b""
-    elif removed := machine.compacted.bits(batch.base_offset, batch.record_count):
-        batch.batch = shrunk(batch.batch, removed) or batch.batch
 
 
 def _start_offset(machine: PartitionMachine, row: Subscription) -> int:

@@ -87,9 +87,11 @@ class CaptureReader:
         return (await self._call(methods.EXPORT_RECORDS, request)).batches
 
     async def append_times_ms(self, offsets: Iterable[int]) -> Iterable[int]:
-        """Returns the append time at each offset, or 0 where the leader cannot tell it."""
-        request = pb.InspectPartitionRequest(place=self._place, capture_id=self.capture_id)
-        request.offsets.extend(offsets)
+        """Returns the append time of the last record up to each offset, or 0 where the leader
+        cannot tell it."""
+        request = pb.InspectPartitionRequest(
+            place=self._place, capture_id=self.capture_id, offsets=offsets, ignores_compaction=True
+        )
         return (await self._call(methods.INSPECT_PARTITION, request)).append_times_ms
 
     async def release(self) -> None:

@@ -22,6 +22,7 @@ from node.base.background.timing import QUICK_RETRY_S
 from node.base.rpc.errors import of_reply
 from node.base.work.steps import slices
 from node.partition import commands as c
+from node.store.metadata.settlement_holds import SettlementsHeld
 from node.store.replica import codec
 from node.store.replica.instance_group import InstanceGroup
 from node.store.replica.local import LocalReplica
@@ -96,7 +97,7 @@ class CommandWriter:
             return None
         try:
             return propose(expected_term=self._term)
-        except Throttled:
+        except Throttled, SettlementsHeld:
             return None
 
 

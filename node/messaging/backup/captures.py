@@ -18,6 +18,8 @@ from node.base.rpc.errors import RequestRefused, bad_request, refused_of
 from node.partition.coordinator.rows import transaction_id
 from node.partition.imports import pack_segments
 from node.partition.machine import PartitionMachine
+from node.store.metadata.settlement_holds import SettlementHolds
+from node.store.replica.erasure import Erasure
 from node.store.replica.instance import InstanceStore, head_name, segment_name
 from node.store.replica.instance_index import InstanceIndex
 from node.store.replica.local import LocalReplica
@@ -57,6 +59,7 @@ class Capture:
     failure: RequestRefused | None = None
     summary: pb.CapturePartitionResponse = field(default_factory=pb.CapturePartitionResponse)
     records: EngineSnapshot | None = None
+    erasure: Erasure | None = None  # as of `records`
     checkpoint: EngineSnapshot | None = None
     pieces: list[list[bytes]] = field(default_factory=list)  # the segment names of each
     release_remote: Callable[[], object] | None = None  # ends the hold on offloaded records
@@ -106,8 +109,9 @@ class Capture:
 class Captures:
     """Owns the captures on this node, and closes those that their backups have abandoned."""
 
-    def __init__(self, cluster: Cluster, tasks: TaskGroup) -> None:
+    def __init__(self, cluster: Cluster, holds: SettlementHolds, tasks: TaskGroup) -> None:
         self._cluster = cluster
+        self._holds = holds
         self._engine = cluster.platform.engine
         self._tasks = tasks
         self._captures: dict[tuple[int, str], Capture] = {}  # by group id and capture id
@@ -193,7 +197,9 @@ class Captures:
     async def _take(self, local: LocalReplica, capture: Capture) -> None:
         def describe(records: EngineSnapshot) -> None:
             capture.release_remote = local.store.hold_remote(records)
+            capture.erasure = Erasure.of(local.store.machine).frozen()
             _summarize(local.store.machine, capture.summary)
+            capture.summary.settlement_holds.extend(self._holds.tokens_covering(local))
 
         try:
             if not await capture.take_snapshots(self._cluster, local, describe):

@@ -1,8 +1,8 @@
 """Answers the calls that read the catalog and the partitions for a backup.
 
-Each partition is read from a *capture*, a snapshot on its leader (captures.py). Dead letters and
-transactions span partitions. To get a consistent set of captures, a backup can therefore *hold*
-(delay) the dead letters, here "letters", and the commits.
+Each partition is read from a *capture*, a snapshot on its leader (captures.py). Workers, dead
+letters and transactions span partitions. To get a consistent set of captures, a backup can
+therefore *hold* (delay) the settlements, the dead letters, here "letters", and the commits.
 
 Without a capture id, a request reads the live partition, and `snapshot` is None.
 """
@@ -21,6 +21,7 @@ from typing import Any
 from cluster.api import Cluster
 from cluster.interfaces import CorruptEntry, CorruptRow, EngineSnapshot
 from cluster.tasks import TaskGroup
+from node.base.records.compression import decompressed_bytes
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.fan_out import ask_each
@@ -36,6 +37,7 @@ from node.messaging.backup.captures import (
     letters_digest,
 )
 from node.messaging.backup.places import routed
+from node.messaging.backup.settlement_holds import ClusterSettlementHolds
 from node.messaging.backup.shared_exporter import SharedExporter
 from node.messaging.schedules.pending import outcome_of
 from node.messaging.transactions.service import TransactionService
@@ -51,9 +53,10 @@ from node.store.metadata.objects.schedule_sessions import awaited_session
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import TOPICS_MAX, Subscription, Topic
 from node.store.replica import codec
+from node.store.replica.erasure import Erasure
 from node.store.replica.fetching import Fetcher
 from node.store.replica.local import LocalReplica
-from node.store.replica.rows import row_bytes, row_columns, stored_batch
+from node.store.replica.rows import row_bytes, row_columns
 from node.store.storage.record_index import RecordRow
 from node.store.tiering.errors import NotCached
 from node.v1 import backup_pb2 as pb
@@ -88,7 +91,8 @@ class BackupExporter:
     ) -> None:
         self._transactions = transactions
         self._access = access
-        self._captures = Captures(cluster, tasks)
+        self._captures = Captures(cluster, router.settlement_holds, tasks)
+        self.hold_settlements = ClusterSettlementHolds(cluster, router).hold_settlements
         self.shared = SharedExporter(cluster, router, access)
         self.capture_partition = routed(router, access, "capture", self._capture)
         self.export_state = routed(router, access, "state", self._state)
@@ -224,8 +228,9 @@ class BackupExporter:
         message = page.message
         with self._reading(local, request.capture_id) as snapshot:
             machine = local.store.machine
-            if snapshot is None and machine.compaction_serial != request.compaction_serial:
-                return False  # records of the capture may be gone
+            if (erasure := self._erasure(local, request, page.offset)) is None:
+                return False
+            expanded_bytes = 0
             end = min(request.end_offset, machine.next_offset)
             for number, row in enumerate(_rows(local, snapshot, page.offset, end), 1):
                 if _is_compacted_gap(local, snapshot, page.offset, row.base_offset):
@@ -233,17 +238,31 @@ class BackupExporter:
                 size = page.size + row_bytes(row) + len(row.columns)
                 if len(message.batches) >= BATCHES_MAX or (size > PAGE_BYTES and message.batches):
                     return False
-                batch = _batch(local, snapshot, row)
+                batch = _batch(local, snapshot, erasure, row)
                 add_batch(message, row, batch, _columns(local, snapshot, row))
                 page.offset = row.next_offset
                 page.size = size
-                if number == _SLICE_BATCHES:
+                if batch and erasure.bits(row):
+                    expanded_bytes += decompressed_bytes(batch)
+                if number == _SLICE_BATCHES or expanded_bytes > PAGE_BYTES:
                     return True
             # A later batch may be younger than the capture, so it cannot date this gap.
             if _is_compacted_gap(local, snapshot, page.offset, end):
                 time_ms = message.batches[-1].append_time_ms if message.batches else 0
                 add_gap(message, page.offset, end, time_ms)
         return False
+
+    def _erasure(
+        self, local: LocalReplica, request: pb.ExportRecordsRequest, offset: int
+    ) -> Erasure | None:
+        """Returns what had been removed at the time of the capture, or None if the live partition
+        may have removed more from `offset` on."""
+        if request.capture_id:
+            return self._captures.get(local, request.capture_id).erasure
+        machine = local.store.machine
+        if machine.compaction_serial != request.compaction_serial or machine.first_offset > offset:
+            return None
+        return Erasure.of(machine)
 
     async def _inspect(
         self, local: LocalReplica, request: pb.InspectPartitionRequest
@@ -260,27 +279,28 @@ class BackupExporter:
             self._captures.release(local, request.capture_id)
         elif request.offsets:
             fetcher = Fetcher()
-            capture_id = request.capture_id
             for offset in request.offsets:
-                time_ms = await fetcher.read(self._append_time_ms, local, capture_id, offset)
+                time_ms = await fetcher.read(self._append_time_ms, local, request, offset)
                 response.append_times_ms.append(time_ms)
         else:
             response = await self._inspect_letters(local)
         return response
 
-    def _append_time_ms(self, local: LocalReplica, capture_id: str, offset: int) -> int:
+    def _append_time_ms(
+        self, local: LocalReplica, request: pb.InspectPartitionRequest, offset: int
+    ) -> int:
         """Returns a record's append time, or 0. By it, a backup recognizes a chunk of records
         that an earlier backup has stored."""
-        with self._reading(local, capture_id) as snapshot:
+        with self._reading(local, request.capture_id) as snapshot:
             machine = local.store.machine
-            if machine.compaction_serial:
+            if machine.compaction_serial and not request.ignores_compaction:
                 return 0  # Such chunks lack records, or keep all that compaction has removed.
             # A chunk that ends with aborted records is recognized by the record before them.
             row = local.store.index.find(max(0, machine.compacted.skip_back(offset)), snapshot)
             return 0 if row is None else row.append_time_ms
 
     async def _inspect_letters(self, local: LocalReplica) -> pb.InspectPartitionResponse:
-        """Returns the values by which a backup notices new dead letters and transactions."""
+        """Returns the values by which a backup notices new records, letters and transactions."""
         await local.group.read_index()
         machine = local.store.machine
         version = machine.machine_version
@@ -292,6 +312,7 @@ class BackupExporter:
             letters_end=min(machine.letters_end, machine.visible_end),
             last_transaction=last_transaction(machine),
             numbers_letters=numbers_letters,
+            next_offset=machine.visible_end,
         )
 
     @contextmanager
@@ -338,15 +359,14 @@ def _is_compacted_gap(
     return snapshot is not None or machine.compacted.skip(first) >= end
 
 
-def _batch(local: LocalReplica, snapshot: EngineSnapshot | None, row: RecordRow) -> bytes:
-    if snapshot is None:
-        return local.store.batch(row)
-    data = local.store.command_data(row, snapshot)
-    if data is None:
-        if local.store.machine.compacted.skip(row.base_offset) >= row.next_offset:
-            return b""  # a checkpoint may delete the entry before the sweep deletes its row
+def _batch(
+    local: LocalReplica, snapshot: EngineSnapshot | None, erasure: Erasure, row: RecordRow
+) -> bytes:
+    if erasure.covers(row):
+        return b""  # a checkpoint may delete the entry before the sweep deletes its row
+    if (data := local.store.command_data(row, snapshot)) is None:
         raise CorruptEntry(f"entry {row.entry_index} is missing", index=row.entry_index)
-    return bytes(stored_batch(row, data))
+    return erasure.batch(row, data)
 
 
 def _columns(local: LocalReplica, snapshot: EngineSnapshot | None, row: RecordRow) -> bytes:

@@ -35,9 +35,10 @@ from node.store.metadata.catalog_codec import CATALOG_CODEC
 from node.store.metadata.objects.model import QUEUE_KIND
 from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter
 from node.store.metadata.topics.model import Topic
+from node.store.replica.erasure import Erasure
 from node.store.replica.instance_index import InstanceIndex
 from node.store.replica.local import LocalReplica
-from node.store.replica.rows import row_bytes, row_columns, stored_batch
+from node.store.replica.rows import row_bytes, row_columns
 from node.store.replica.shared_store import SharedStore
 from node.store.replica.transfers import above
 from node.store.storage.checkpoints import CheckpointStore
@@ -56,6 +57,7 @@ class SharedExporter:
         self._cluster = cluster
         self._access = access
         self._catalog = access.catalog
+        self._holds = router.settlement_holds
         self.export_instances = routed(router, access, "instances", self._instances)
         self.list_transfers = routed(router, access, "transfers", self._transfers)
 
@@ -118,13 +120,16 @@ class SharedExporter:
     async def _transfers(
         self, host: LocalReplica, request: pb.ListTransfersRequest
     ) -> pb.ListTransfersResponse:
-        """Lists the instances that have recently received dead letters or ended transactions."""
+        """Lists the instances that have recently received records or ended transactions."""
         await host.group.read_index()
-        recent = shared_store_of(host).transfers
+        store = shared_store_of(host)
+        recent = store.transfers
         index = host.group.applied_index
+        written = store.recent.written_by_last(max(0, index - request.after))
         return pb.ListTransfersResponse(
             index=index,
-            is_complete=recent.floor <= request.after <= index,
+            is_complete=recent.floor <= request.after <= index and written is not None,
+            written=written,
             letters=dict(above(recent.letters, request.after)),
             transactions=dict(above(recent.transactions, request.after)),
         )
@@ -139,6 +144,7 @@ class SharedExporter:
 
         def describe(_records: EngineSnapshot) -> None:
             response.index = host.raft.applied_index
+            response.settlement_holds.extend(self._holds.tokens_covering(host))
 
         with closing(Capture()) as capture:
             if not await capture.take_snapshots(self._cluster, host, describe):
@@ -269,12 +275,13 @@ def _add_missing(page: pb.BackupBatches, machine: PartitionMachine, first: int, 
 
 
 def _batch(machine: PartitionMachine, index: InstanceIndex, row: RecordRow) -> bytes:
-    """Returns a row's batch, which is empty if none of its records is left. Raises CorruptRow."""
-    if machine.compacted and machine.compacted.skip(row.base_offset) >= row.next_offset:
+    """Returns a row's live records, or an empty string if none is left. Raises CorruptRow."""
+    erasure = Erasure.of(machine)
+    if erasure.covers(row):
         return b""
     try:
         if (data := index.command_of(row)) is None:
             raise ValueError("it is missing")
     except ValueError as error:
         raise CorruptRow(f"an instance's batch at offset {row.base_offset}: {error}") from error
-    return bytes(stored_batch(row, data))
+    return erasure.batch(row, data)

@@ -90,6 +90,13 @@ class CompactedOffsets:
     def __bool__(self) -> bool:
         return bool(self._pieces)
 
+    def frozen(self) -> CompactedOffsets:
+        """Returns a copy for queries, which later removals do not change."""
+        copy = CompactedOffsets()
+        copy.serial = self.serial
+        copy._pieces = self._pieces.copy()
+        return copy
+
     @property
     def is_full(self) -> bool:
         """Whether the set has reached its memory limit."""

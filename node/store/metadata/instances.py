@@ -151,13 +151,13 @@ class Instances:
         assert isinstance(shared, SharedStore)
         if shared.leader_term != expected_term:
             raise NotLeader("leadership was lost meanwhile")
-        headers = {command.number: command.header for command in commands}
-        for number, data in headers.items():
+        for command in commands:
+            number = command.number
             leadership = shared.leadership
             may_change = leadership.is_new(number) if images else leadership.may_serve(number)
             if not may_change or self._topic_of(shared.id_of(number)) is None:
                 raise Transferring("a topic has changed meanwhile")
-            self._replicas.gate(number, shared, data)
+            self._replicas.gate(number, shared, command.header)
         return propose_commands(host.raft, shared, commands, images=images, atomic=atomic)
 
     def _topic_of(self, group_id: int) -> Topic | None:

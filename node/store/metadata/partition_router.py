@@ -45,6 +45,7 @@ from node.store.metadata.partition_operations import (
     propose,
 )
 from node.store.metadata.read_only import read_only_state
+from node.store.metadata.settlement_holds import SettlementHolds
 from node.store.metadata.topics.model import PARTITIONS_PER_TOPIC_MAX, Topic
 from node.store.metadata.topics.names import full_name as full_name
 from node.store.metadata.workers import worker_of
@@ -81,8 +82,15 @@ _REACHABILITY_POLL_S = 0.25  # No event reports that a node has become unreachab
 class PartitionRouter:
     """Routes the requests of one node to the leaders of partitions."""
 
-    def __init__(self, cluster: Cluster, catalog: TopicCatalog, replicas: LocalReplicas) -> None:
+    def __init__(
+        self,
+        cluster: Cluster,
+        catalog: TopicCatalog,
+        replicas: LocalReplicas,
+        settlement_holds: SettlementHolds,
+    ) -> None:
         self.catalog = catalog
+        self.settlement_holds = settlement_holds
         self.node_id = cluster.node_id
         self.running_clock = cluster.running_clock
         self.load = cluster.load
@@ -397,7 +405,7 @@ class PartitionRouter:
         last_failure = "the partition has no leader"
         in_doubt = False  # An attempt may have taken effect without a response.
         attempts = 0
-        while deadline.left_s() > 0:
+        while deadline.left_s() > 0 or (operation.changes and self._extend_if_held(deadline)):
             try:
                 node_id, leadership = await self._choose_node(
                     group_id, operation, deadline, attempts
@@ -445,6 +453,12 @@ class PartitionRouter:
     def write_deadline(self, within_s: float) -> Deadline:
         """Returns a deadline for an operation that writes. It is later while the disks are slow."""
         return Deadline(self._cluster.disk.allowing_for_writes(within_s))
+
+    def _extend_if_held(self, deadline: Deadline) -> bool:
+        """Gives a change more time if a backup may be delaying it, and returns whether it did."""
+        if is_held := self.settlement_holds.is_active:
+            deadline.at = Deadline(_ATTEMPT_S_MAX).at
+        return is_held
 
     async def ask_all[Q, R](
         self,

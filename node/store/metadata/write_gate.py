@@ -2,7 +2,7 @@
 
 A mirror's copy accepts only the commands of its mirror. A source that has handed over to its
 standby accepts only those that end earlier work. A closed topic (node/log/closing.py) accepts all
-commands but appends.
+commands but appends. A backup can delay the settlements of all topics (settlement_holds.py).
 
 A leader with a stale catalog might not know that its topic is read-only or closed. A partition can
 therefore require a version of the catalog, which its leader must know before it proposes anything.
@@ -29,6 +29,7 @@ from node.partition.commands import (
 )
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.partition_operations import propose
+from node.store.metadata.settlement_holds import SettlementHolds
 from node.store.replica import codec
 from node.store.replica.local import LocalReplica
 from node.store.replica.store import PartitionStore
@@ -49,6 +50,7 @@ class WriteGate:
     """Every proposal of a partition passes `check`, so no service can write by mistake."""
 
     def __init__(self, cluster: Cluster, catalog: TopicCatalog, tasks: TaskGroup) -> None:
+        self.settlement_holds = SettlementHolds(cluster.platform.random)
         self._controller = cluster.controller
         self._catalog = catalog
         self._refreshes = KeyedTasks(tasks, "catalog for group")
@@ -59,6 +61,7 @@ class WriteGate:
         number. `host` is the store of the Raft group, which may be a shared one."""
         if host.machine.mirror.catalog_version > self._catalog.version:
             self._require_refresh(host)
+        self.settlement_holds.check(data)
         if topic in self._catalog.closed_topics and isinstance(codec.decode(data), Append):
             raise Transferring("a queue of the topic is being deleted")
         if not self._catalog.mirrors and not codec.is_mirrored(data):

@@ -12,6 +12,7 @@ from cluster.interfaces import CorruptEntry, CorruptRow
 from node.base.records.ingest import FEATURES
 from node.partition.commands import RemoteBlock, RemoteSegment
 from node.partition.machine import PartitionMachine
+from node.store.replica.erasure import Erasure
 from node.store.replica.rows import row_bytes, row_columns, row_features, row_start_bytes
 from node.store.replica.store import PartitionStore
 from node.store.storage.record_index import RecordRow, decode_row
@@ -95,6 +96,7 @@ class SegmentDraft:
     ) -> None:
         self.base_offset = self.next_offset = base_offset
         self.size = 0  # of the commands and rows so far
+        self._step_bytes = 0  # that this call of `fill` has copied or decompressed
         self._store = store
         self._end = end
         self._wanted_bytes = wanted_bytes  # counts down as batches are added
@@ -107,14 +109,14 @@ class SegmentDraft:
         CorruptEntry or CorruptRow, and may be called again after the repair."""
         store = self._store
         machine = self._store.machine
-        size_before = self.size
+        self._step_bytes = 0
         if self.is_obsolete:
             return True
         offset = machine.live_offset(self.next_offset)
         if offset >= self._end:
             return True
         for count, row in enumerate(store.live_rows(offset)):
-            if count == _STEP_ROWS or self.size - size_before >= _STEP_BYTES:
+            if count == _STEP_ROWS or self._step_bytes >= _STEP_BYTES:
                 return False
             offset = machine.live_offset(self.next_offset)
             has_gap = row.base_offset > offset
@@ -147,6 +149,9 @@ class SegmentDraft:
     def _add(self, row: RecordRow) -> None:
         if (command := self._store.command_data(row)) is None:
             raise CorruptEntry(f"entry {row.entry_index} is missing", index=row.entry_index)
+        erasure = Erasure.of(self._store.machine)
+        self._step_bytes += self._store.expanded_bytes(row) if erasure.bits(row) else len(command)
+        command = erasure.command(row, command)
         key, value = self._store.index.stored(row)
         # A segment has the times as they are stored. Readers apply the clock corrections.
         is_corrected = bool(self._store.machine.time_corrections)

@@ -135,22 +135,34 @@ class RecentIndexes:
     """Remembers which index each recently applied command got in its instance.
 
     Mirrors need these indexes, which the entries do not contain. The shared store appends the index
-    of each command to `indexes`, and the number of commands in each entry to `counts`.
+    of each command to `indexes`, and the number of commands in each entry to `counts`. For backups,
+    `written` has the topic's number for each command that may add records, and 0 for the others.
     """
 
     def __init__(self) -> None:
         self.indexes = array("Q")
+        self.written = array("Q")
         self.counts = array("I")
 
     def of_last(self, entries: int) -> Sequence[int] | None:
         """Returns the indexes of the commands in the last `entries` entries, or None if pruned."""
+        return self._last(self.indexes, entries)
+
+    def written_by_last(self, entries: int) -> set[int] | None:
+        """Returns the topics that the last `entries` entries may have filled, or None if pruned."""
+        numbers = self._last(self.written, entries)
+        return None if numbers is None else set(numbers) - {0}
+
+    def _last(self, values: Sequence[int], entries: int) -> Sequence[int] | None:
         if entries > len(self.counts):
             return None
         commands = sum(self.counts[len(self.counts) - entries :])
-        return self.indexes[len(self.indexes) - commands :]
+        return values[len(values) - commands :]
 
     def prune(self) -> None:
         if len(self.counts) > _NUMBERED_ENTRIES_MAX or len(self.indexes) > _NUMBERED_COMMANDS_MAX:
             half = len(self.counts) // 2
-            del self.indexes[: sum(self.counts[:half])]
+            commands = sum(self.counts[:half])
+            del self.indexes[:commands]
+            del self.written[:commands]
             del self.counts[:half]

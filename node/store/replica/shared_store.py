@@ -236,12 +236,14 @@ class SharedStore(PartitionStore):
         """Applies a command to an instance that was loaded for update, and returns its reply."""
         number = store.number
         assert number not in self.sealed, f"a command for the sealed instance {number}"
-        if type(command) is not Deliver:  # That writes no rows.
+        may_write_rows = type(command) is not Deliver
+        if may_write_rows:
             self._written.append(store)
         marks = marks_of(store.machine) if may_transfer(command) else None
         serial = store.machine.compacted.serial
         reply = store.apply_command(entry, data, command, batch)
         self.recent.indexes.append(store.machine.applied_index)
+        self.recent.written.append(number if may_write_rows else 0)
         self.recent.counts[-1] += 1
         if marks is not None:
             self.transfers.note(number, entry.index, marks, store.machine)
@@ -373,6 +375,7 @@ class SharedStore(PartitionStore):
         self.pages.put(head_name(number), head.SerializeToString())
         self.cache.count_imported(head.saved_bytes)
         self.recent.indexes.extend(range(1, head.applied_index + 1))
+        self.recent.written.extend([number] * head.applied_index)
         self.recent.counts[-1] += head.applied_index
         if image.is_transfer:
             self.transfers.add(self.transfers.letters, number, entry.index)

@@ -40,6 +40,10 @@ def is_hold(request):
     return isinstance(request, pb.HoldCommitsRequest) and request.duration_ms > 0
 
 
+def is_settlement_hold(request):
+    return isinstance(request, pb.HoldSettlementsRequest)
+
+
 def is_late_capture(request):
     return is_capture(request) and request.holds_letters
 
@@ -313,7 +317,7 @@ async def test_a_dead_letter_is_restored_only_with_the_rest_of_its_transaction(
         await between(request)
         if is_late_capture(request):
             seen.add("captured")
-        elif is_during_hold and seen == {"captured"}:
+        elif is_during_hold and seen == {"captured"} and not is_settlement_hold(request):
             seen.add("committed")
             await commit_and_reject()
 

@@ -325,3 +325,22 @@ async def test_a_turn_of_a_reader_counts_the_converted_bytes(cluster, client):
     limits = ReceiveLimits(MESSAGE_BYTES, accepts_zstd=True)
     assert len(LocalSource(Cursor(0, local.group_id), local, "", limits).take()) == 1
     assert are_unchanged(cluster) == [True] * 3
+
+
+@both_forms
+@with_clients
+async def test_a_restored_batch_is_read_although_its_first_records_were_cut_out(
+    cluster, client, *, form
+):
+    await client.admin.create_topic(TOPIC)
+    kafka = cluster.connect()
+    await produce(kafka, batch(range(5), form))
+    await client.admin.delete_records(TOPIC, {0: 2})
+    scene = BackupScene(cluster, client)
+    await scene.create()
+    assert not any(value(1) in data for data in scene.store.data.values())
+    await client.admin.delete_topic(TOPIC)
+    await scene.restore(client)
+    assert await fetched(kafka, 2) == by_offset(range(2, 5))
+    assert await fetched(kafka, 3) == by_offset(range(3, 5))
+    assert await read(client) == values(range(2, 5))

@@ -1,13 +1,17 @@
 """Adds further ways to consume a queue to the links of the whole-broker simulation."""
 
 import asyncio
+from functools import partial
 
 from jepsen.clients.bystanders import Received
 from node.protocols.activemq.openwire import commands as openwire
 from node.protocols.amqp import methods as m
+from tests.simulation.harness import simulated
 from tests.simulation.kafka.harness import KafkaCluster
 from tests.simulation.kafka.shares import ACCEPT, ShareMember, batches_of
-from tests.simulation.whole.ordinary_day import links
+from tests.simulation.pauses.harness import connect
+from tests.simulation.whole.environment import WholeCluster
+from tests.simulation.whole.ordinary_day import links, ports
 
 _POLL_S = 0.02
 
@@ -96,3 +100,23 @@ LINKS = {
     "stomp": links.Stomp,
     "stomp groups": StompGroups,
 }
+
+
+def with_ports(monkeypatch):
+    return simulated(kind=WholeCluster, nodes=3, prepare=partial(ports.install, patch=monkeypatch))
+
+
+async def open_link(cluster, protocol, node_id, name):
+    kind = LINKS[protocol]
+    is_native = issubclass(kind, links.Native)
+    options = {"new_client": lambda token: connect(cluster, node_id)} if is_native else {}
+    link = kind(cluster, node_id, "jobs", name, **options)
+    await link.connect()
+    return link
+
+
+async def subscribe_to_jobs(consumer, protocol):
+    await consumer.declare("jobs", is_temporary=False)
+    if protocol in ("stomp", "stomp groups", "openwire", "openwire selector", "amqp10"):
+        await consumer.delete("jobs")  # This only ends the consumer that has declared it.
+    await consumer.subscribe()

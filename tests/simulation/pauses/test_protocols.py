@@ -5,27 +5,11 @@ from functools import partial
 
 import pytest
 
-from tests.simulation.harness import simulated
 from tests.simulation.pauses.harness import connect, counts_per_window, now, running
-from tests.simulation.pauses.links import LINKS
-from tests.simulation.whole.environment import WholeCluster
-from tests.simulation.whole.ordinary_day import links, ports
+from tests.simulation.pauses.links import LINKS, open_link, subscribe_to_jobs, with_ports
 
 MESSAGES = 360
 RATE = 10
-
-
-def with_ports(monkeypatch):
-    return simulated(kind=WholeCluster, nodes=3, prepare=partial(ports.install, patch=monkeypatch))
-
-
-async def open_link(cluster, protocol, node_id, name):
-    kind = LINKS[protocol]
-    is_native = issubclass(kind, links.Native)
-    options = {"new_client": lambda token: connect(cluster, node_id)} if is_native else {}
-    link = kind(cluster, node_id, "jobs", name, **options)
-    await link.connect()
-    return link
 
 
 async def set_policy(cluster, **settings):
@@ -50,10 +34,7 @@ def test_a_consumer_obeys_a_pause_and_a_limit(protocol, monkeypatch):
     async def scenario(cluster):
         consumer = await open_link(cluster, protocol, 1, "consumer")
         producer = await open_link(cluster, protocol, 2, "producer")
-        await consumer.declare("jobs", is_temporary=False)
-        if protocol in ("stomp", "stomp groups", "openwire", "openwire selector", "amqp10"):
-            await consumer.delete("jobs")  # This only ends the consumer that has declared it.
-        await consumer.subscribe()
+        await subscribe_to_jobs(consumer, protocol)
         bodies = [b"%d" % number for number in range(MESSAGES)]
         async with running(consume(consumer)):
             publishing = asyncio.ensure_future(producer.publish(bodies[:150]))

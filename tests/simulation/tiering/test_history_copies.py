@@ -17,6 +17,7 @@ from tests.simulation.tiering.history import (
     send,
     tiered,
     tiny_blocks,
+    value,
     with_history,
 )
 
@@ -64,8 +65,10 @@ async def test_a_capture_keeps_offloaded_records_that_are_deleted_meanwhile(clus
     await history(cluster, client)
     scene = BackupScene(cluster, client)
     await scene.create(once(lambda one: type(one) is backup_pb2.ExportRecordsRequest, move_on))
-    async with scene.restored() as other:
-        assert numbers(await read(other)) == list(range(60))
+    first_copy = b"".join(scene.store.data.values())
+    assert all(value(number) in first_copy for number in range(60))
+    async with scene.restored() as other:  # The new records have caused a second capture.
+        assert numbers(await read(other)) == list(range(65, 70))
 
 
 @pytest.mark.exhaustive

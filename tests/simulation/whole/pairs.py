@@ -53,6 +53,7 @@ _PAIR_EVERY = 5
 _OPERATOR_EVERY = 3
 _BACKLOG_EVERY = 11
 _LEADING_LAST_EVERY = 17
+_BACKUP_EVERY = 19
 _SNS_PERIOD = 13
 _SNS_PER_PERIOD = 3
 _DEPLOYMENT_PERIOD = 7
@@ -75,6 +76,8 @@ def required_features(seed):
         required.add("sns")
     if seed % _LEADING_LAST_EVERY == _LEADING_LAST_EVERY - 1:
         required.add("leading_last")
+    if seed % _BACKUP_EVERY == _BACKUP_EVERY - 1:
+        required.add("backups")
     return required
 
 

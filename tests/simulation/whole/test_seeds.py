@@ -27,6 +27,15 @@ def test_reused_names_lose_and_inherit_nothing(first):
     assert sum(report.facts["redis name deleted"] for report in reports) > 0
 
 
+@pytest.mark.parametrize("seed", tiered(range(2, 22), quick=3))
+@pytest.mark.longer
+def test_a_restore_has_every_job_that_workers_forwarded_during_the_backup(seed):
+    report = run_seed(seed, "backups")
+    assert report.failure() == ""
+    assert report.facts["job forwarded"] > 0
+    assert report.facts["after a restore: forwarded jobs checked"] or not report.facts["backups"]
+
+
 @pytest.mark.parametrize("seed", tiered(range(20)))
 @pytest.mark.longer
 def test_a_standby_takes_over_and_fails_back(seed):

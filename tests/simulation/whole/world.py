@@ -52,6 +52,7 @@ class World:
         self.upgraded.set()
         self.patch = None  # The changes of this MonkeyPatch last until the run has ended.
         self.relay = None
+        self.ring = None  # See features/backups.py.
         self.mirroring = None  # See features/mirrors.py.
         self.mqtt_devices = None  # See features/mqtt.py.
         self.mapped_traffic = None  # See features/mqtt_mappings.py.

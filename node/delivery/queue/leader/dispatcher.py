@@ -35,12 +35,14 @@ from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.log.produce.overflow import Overflow
 from node.partition.commands import Append, Deliver, Delivered
 from node.partition.queues.context import TransactionChanges
+from node.store.metadata.settlement_holds import SettlementsHeld
 from node.store.replica import codec
 from node.store.replica.local import LocalReplica
 
 logger = logging.getLogger(__name__)
 
 _BACKOFF_S = 0.02
+_HELD_BACKOFF_S = 0.1  # A backup refuses all dispatchers of the node at once.
 _UPDATES_PER_TURN = 160  # One iteration of the event loop can apply this many.
 
 
@@ -279,7 +281,8 @@ class Dispatcher:
                 leader.update_failed(index)
                 self._requests.repeat(leader.queue.number)
             self._state = _BACKING_OFF
-            self._backoff_timer.start(_BACKOFF_S, self._end_backoff)
+            backoff_s = _HELD_BACKOFF_S if isinstance(error, SettlementsHeld) else _BACKOFF_S
+            self._backoff_timer.start(backoff_s, self._end_backoff)
             return
         self._state = _PROPOSING
         self._in_flight = leaders

@@ -30,6 +30,7 @@ from node.partition.coordinator.rows import transaction_id
 from node.store.metadata.mirrors.selection import Selection
 from node.store.replica import codec, retained_entries
 from node.store.replica.atomic_entries import SKIPPED_DATA
+from node.store.replica.erasure import may_have_erased
 from node.store.replica.local import LocalReplica
 from node.store.replica.shared_entries import decode_entry
 from node.store.replica.shared_store import SharedStore
@@ -46,6 +47,9 @@ _NO_CHANGE = codec.encode(AwaitPlaces(UNSTAMPED))
 # These, and those of a mirror, have filled the partition from elsewhere. A standby has to copy it.
 _IMPORTS = "skip_offsets", "stage_state", "finish_import"
 _LOADS_PER_STEP = 16
+# An older append is withheld if its records may have been erased, and the standby copies what is
+# left. Doing so for the latest appends too would keep a standby of a busy stream copying for ever.
+_IN_TRANSIT_MS = 10_000
 
 
 class _UnknownTopic(Exception):
@@ -86,7 +90,7 @@ class LogFeed:
             try:
                 continues_this_log = pull.HasField("after") and pull.lineage in ("", result.lineage)
                 if continues_this_log:
-                    _Page(self._context, selection, result, covered_index).fill(local, pull)
+                    _Page(self._context, local, selection, result, covered_index).fill(pull)
                 return result
             except _UnknownTopic:
                 covered_index = result.end_index
@@ -147,17 +151,24 @@ class _Page:
     be newer than the entries up to `covered_index`."""
 
     def __init__(
-        self, context: MirrorContext, selection: Selection, result: pb.Pulled, covered_index: int
+        self,
+        context: MirrorContext,
+        local: LocalReplica,
+        selection: Selection,
+        result: pb.Pulled,
+        covered_index: int,
     ) -> None:
         self._context = context
+        self._local = local
         self._catalog = context.catalog
         self._selection = selection
         self._result = result
         self._covered_index = covered_index
         self._unselected: dict[int, pb.PulledEntry] = {}  # by topic
 
-    def fill(self, local: LocalReplica, pull: pb.Pull) -> None:
+    def fill(self, pull: pb.Pull) -> None:
         """Adds the entries after `pull.after`, or sets `lacks_entries` if they are gone."""
+        local = self._local
         store = local.store
         result = self._result
         first = pull.after + 1
@@ -227,7 +238,7 @@ class _Page:
         if (topic := self._catalog.topic(number)) is None:
             self._refresh_catalog_if(number >= self._catalog.numbers.next_topic)
         elif self._selection.has_topic(topic):
-            added = self._add(index, data)
+            added = self._add(index, data, number)
             added.topic_id = topic.topic_id
             return added
         else:  # The standby may have it under another name, and must then notice the omission.
@@ -236,8 +247,9 @@ class _Page:
             self._unselected[number].index = index
         return None
 
-    def _add(self, index: int, data: bytes | memoryview) -> pb.PulledEntry:
-        """Adds an entry. One without data makes the standby copy the partition instead."""
+    def _add(self, index: int, data: bytes | memoryview, number: int = 0) -> pb.PulledEntry:
+        """Adds an entry, in a shared group for the topic with this number. One without data makes
+        the standby copy the partition instead."""
         header = codec.header_of(data)
         result = self._result
         kind = header.WhichOneof("kind")
@@ -246,6 +258,8 @@ class _Page:
             return added
         if header.wall_time_ms and not result.age_ms:
             result.age_ms = max(1, self._context.now_ms() - header.wall_time_ms)
+        if kind == "append" and self._may_be_erased(header.wall_time_ms, number):
+            return added
         if kind == "offload":  # A standby has a boundary and objects of its own.
             data = _NO_CHANGE
         added.data = bytes(data)
@@ -254,6 +268,15 @@ class _Page:
         if kind in ("await_places", "note_decision"):
             added.awaited.extend(filter(self._is_awaited, getattr(header, kind).places))
         return added
+
+    def _may_be_erased(self, appended_at_ms: int, number: int) -> bool:
+        if self._context.now_ms() - appended_at_ms < _IN_TRANSIT_MS:
+            return False
+        store = self._local.store
+        machine = (
+            store.cache.load(number).machine if isinstance(store, SharedStore) else store.machine
+        )
+        return may_have_erased(machine, appended_at_ms)
 
     def _is_awaited(self, place: command_pb2.LogPlace) -> bool:
         """Returns whether the standby must wait for an entry of another partition. It does so for

@@ -5,6 +5,7 @@ import tempfile
 from pathlib import Path
 
 from cluster.tasks import TaskGroup
+from node.cli.backup import small_topics
 from node.cli.backup.errors import BackupFailed
 from node.cli.backup.packs import packed_topics
 from node.cli.backup.transfer import TransferProgress
@@ -14,13 +15,26 @@ from quorumq.errors import QuorumqError
 from tests.integration import backups
 from tests.simulation.whole import successors
 from tests.simulation.whole.environment import WholeCluster
+from tests.simulation.whole.forwarding import Ring
 from tests.simulation.whole.ledger import now
 from tests.simulation.whole.world import World
 
 
+def prepare_required(world, random):
+    """Adds workers that forward jobs, whose shared queues are in packs in half of the runs."""
+    world.ring = Ring(world)
+    world.before_traffic.append(world.ring.create)
+    if random.random() < 0.5:
+        world.patch.setattr(small_topics, "LISTED_MAX", 0)
+
+
+async def operate_required(world, _random):
+    await world.ring.run()
+
+
 async def operate(world, random):
     # A third cluster would make the runs with a standby too slow.
-    if random.random() < (0.9 if world.mirroring else 0.3):
+    if world.skips("backups", random, 0.9 if world.mirroring else 0.3):
         return
     with tempfile.TemporaryDirectory(prefix="quorumq-simulation-") as name:
         folder, taken = Path(name), None
@@ -67,6 +81,8 @@ async def _restore(world, random, folder, backup, ledger):
                 if restored.has_faults:
                     tasks.start(_crash(restored, random), name="crash")
                 await backups.restore(restored.client, folder, backup_id=backup.backup_id)
+            if world.ring is not None:
+                await world.ring.check(restored)
             state = await successors.drain(world, restored, random)
     finally:
         await cluster.close()
