@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from enum import Enum
+from math import inf
 
 from cluster.interfaces import Engine
 
@@ -22,6 +23,8 @@ _SETTLEMENTS_BYTES = 256 << 10  # A larger append is taken for missed records.
 _MIB = 1 << 20
 # Hysteresis, so that the space that compactions borrow does not stop replication again.
 _RESUME_FACTOR = 1.25
+_BACKLOG_FACTOR = 16  # A backlog that is all of a node's data stops with a fifth of the room left.
+_SMALL_BACKLOG_BYTES = _MIB
 
 
 class Purpose(Enum):
@@ -91,6 +94,9 @@ class SpaceAccount:
         self._engine = engine
         self._room_bytes_min = room_bytes_min
         self._totals = ClaimedTotals()
+        self._backlog_bytes_max = inf
+        self._data_bytes = 0
+        self.is_short = False  # Some backlog may be too large; see `backlog_bytes_max`.
 
     def share(self, totals: ClaimedTotals) -> None:
         """Joins the other workers on this disk. Call it before the first claim."""
@@ -114,6 +120,23 @@ class SpaceAccount:
         """Dead letters free the space of their source, so they may use the reserve. But nobody may
         be consuming them, so they leave a part of it to small partitions. So do tombstones."""
         return reserve_bytes > self._room_bytes_min * 3 // 8
+
+    def limit_backlogs(self, left_bytes: int) -> None:
+        """Takes the space that is left until the node rejects records. Raises StorageError."""
+        self._data_bytes = self.used_bytes()
+        left_share = max(0, left_bytes) / max(1, self._data_bytes)
+        self._backlog_bytes_max = _BACKLOG_FACTOR * left_share * left_bytes
+        self.is_short = self.backlog_bytes_max(is_early=True) < inf
+
+    def backlog_bytes_max(self, *, is_early: bool = False) -> float:
+        """Returns the size at which a backlog that nobody consumes must stop growing.
+
+        It falls with the square of the space that is left, so that many small backlogs also stop
+        before they fill the disk together. Other files on the disk make no backlog look larger.
+        The limit that `is_early` leaves room for the messages that are already on their way.
+        """
+        limit = max(_SMALL_BACKLOG_BYTES, self._backlog_bytes_max) * (0.75 if is_early else 1)
+        return limit if limit < self._data_bytes else inf
 
     def admits_replication(self, *, has_stopped: bool) -> bool:
         """Returns whether a follower may store entries of any size. Raises StorageError."""

@@ -208,6 +208,7 @@ CASES = {
     "QuorumqRecordsLostToRetention": hourly_total("quorumq_retention_dropped_records_total"),
     "QuorumqRecordsExpire": hourly_total("quorumq_ttl_dropped_records_total"),
     "QuorumqAttemptLimitReached": hourly_total("quorumq_attempt_limit_dropped_records_total"),
+    "QuorumqPublishersStopped": problem("publishers_stopped", 1, 1, "", SUBSCRIPTION),
     "QuorumqDeadLettersWait": problem(
         "dead_letters_wait", 15, 4, "4", SUBSCRIPTION, "no_dead_letter_target", 0
     ),

@@ -11983,6 +11983,7 @@ type SubscriptionStatistics struct {
 	HasNoOffsets            bool                   `protobuf:"varint,53,opt,name=has_no_offsets,json=hasNoOffsets,proto3" json:"has_no_offsets,omitempty"`
 	Controls                *DeliveryControls      `protobuf:"bytes,54,opt,name=controls,proto3,oneof" json:"controls,omitempty"`
 	OldestLeaseMs           int64                  `protobuf:"varint,55,opt,name=oldest_lease_ms,json=oldestLeaseMs,proto3" json:"oldest_lease_ms,omitempty"`
+	StoppedPartitions       uint32                 `protobuf:"varint,56,opt,name=stopped_partitions,json=stoppedPartitions,proto3" json:"stopped_partitions,omitempty"`
 	unknownFields           protoimpl.UnknownFields
 	sizeCache               protoimpl.SizeCache
 }
@@ -12258,6 +12259,13 @@ func (x *SubscriptionStatistics) GetControls() *DeliveryControls {
 func (x *SubscriptionStatistics) GetOldestLeaseMs() int64 {
 	if x != nil {
 		return x.OldestLeaseMs
+	}
+	return 0
+}
+
+func (x *SubscriptionStatistics) GetStoppedPartitions() uint32 {
+	if x != nil {
+		return x.StoppedPartitions
 	}
 	return 0
 }
@@ -13909,7 +13917,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\fremote_bytes\x18\x0e \x01(\x04R\vremoteBytes\x12)\n" +
 	"\x0eappended_per_s\x18\x0f \x01(\x01H\x01R\fappendedPerS\x88\x01\x01B\x17\n" +
 	"\x15_blocking_transactionB\x11\n" +
-	"\x0f_appended_per_s\"\xea\f\n" +
+	"\x0f_appended_per_s\"\x99\r\n" +
 	"\x16SubscriptionStatistics\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x120\n" +
@@ -13949,7 +13957,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x15oldest_dead_letter_ms\x184 \x01(\x03R\x12oldestDeadLetterMs\x12$\n" +
 	"\x0ehas_no_offsets\x185 \x01(\bR\fhasNoOffsets\x12=\n" +
 	"\bcontrols\x186 \x01(\v2\x1c.quorumq.v1.DeliveryControlsH\x04R\bcontrols\x88\x01\x01\x12&\n" +
-	"\x0foldest_lease_ms\x187 \x01(\x03R\roldestLeaseMsB\x1a\n" +
+	"\x0foldest_lease_ms\x187 \x01(\x03R\roldestLeaseMs\x12-\n" +
+	"\x12stopped_partitions\x188 \x01(\rR\x11stoppedPartitionsB\x1a\n" +
 	"\x18_dead_letter_wait_reasonB\x11\n" +
 	"\x0f_received_per_sB\x15\n" +
 	"\x13_acknowledged_per_sB\v\n" +

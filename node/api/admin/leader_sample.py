@@ -146,10 +146,21 @@ class LeaderSampler:
             if blocking.age_ms >= sums.blocking_transaction.age_ms:
                 sums.blocking_transaction.CopyFrom(blocking)
         now_ms = self._cluster.time.now_ms()
+        stopped = self._stopped_backlogs(topic, reading)
         for part, subscription in zip(share.subscriptions, reading.subscriptions, strict=True):
             part.owners.extend(subscription.owners)  # The merge counts each owner once.
+            part.sums.stopped_partitions += int(part.number in stopped)
             _add_subscription(part.sums, subscription, now_ms)
         await pause_if_due(BACKGROUND_PAUSE_S)
+
+    def _stopped_backlogs(self, topic: Topic, reading: PartitionReading) -> set[int]:
+        """Returns the numbers of the subscriptions that stop the partition's publishers. A parked
+        instance is loaded only if it is large enough for that."""
+        if reading.stored_bytes <= self._cluster.space.backlog_bytes_max(is_early=True):
+            return set()
+        if (led := self._router.led_here(topic.group_ids[reading.partition])) is None:
+            return set()
+        return {row.number for row in self._router.stopped_backlogs(led, is_early=True)}
 
 
 def _add_subscription(

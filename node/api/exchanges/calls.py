@@ -362,6 +362,8 @@ class PublishReport:
         self, route: Route, refusals: Mapping[str | None, RequestRefused]
     ) -> Steps[pb.PublishResult]:
         result = pb.PublishResult(queue_count=len(route.destinations))
+        # If some queues have failed the message before any copy was sent, only they are named.
+        has_culprit = None in refusals and len(refusals) > 1
         for queue in route.destinations:
             if len(result.queues) == NAMES_MAX and not refusals:
                 break
@@ -369,7 +371,8 @@ class PublishReport:
             if refused is not None:
                 result.refused_count += 1
             listed = len(result.queues if refused is None else result.refusals)
-            if listed < NAMES_MAX and self._may_name(queue):
+            is_withheld = has_culprit and queue.storage_id not in refusals
+            if listed < NAMES_MAX and not is_withheld and self._may_name(queue):
                 if refused is None:
                     result.queues.append(queue.name)
                 else:

@@ -26,8 +26,10 @@ from node.base.records.ingest import BatchRefused
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, refused_of
 from node.base.work.budget import NotQuick
+from node.base.work.steps import completed
 from node.log.produce.disk_admission import ANSWER_LIFETIME_S, DiskAdmission
 from node.messaging.queues.transient.directory import TEMPORARY_SCHEMES, reply_target
+from node.messaging.routing.copy_checks import RefusedCopy, find_refusal_among
 from node.messaging.routing.matching import TooManySteps
 from node.messaging.routing.publisher import PATIENCE_S, OrderedPublisher
 from node.messaging.routing.refusals import RefusedByQueue, asks_for_nack, is_by_queue, naming_queue
@@ -93,10 +95,10 @@ class ExchangePublisher(OrderedPublisher):
             on_refusal,
             may_name=partial(may_describe, context),
         )
+        self.set_answered(True)
         self._admission = admission
         self._usage = usage
-        self._disk = disk_admission.disk
-        self._disk_admission = disk_admission
+        self._disk = disk_admission
         self._ticket = ticket
         self._context = ticket.context
         self._namespace = ticket.context.namespace
@@ -107,6 +109,11 @@ class ExchangePublisher(OrderedPublisher):
         self._is_closed = False
         # The latest route that no deny entry covers, with the catalog's `edits` at that time.
         self._undenied: tuple[Route, int] | None = None
+
+    def set_answered(self, is_answered: bool) -> None:
+        """Says whether the client hears of refusals. If it does, it may retry, so a message that
+        one queue is certain to refuse goes to none. Otherwise the other queues get their copies."""
+        self._sequence.checks_first = is_answered
 
     def close(self) -> None:
         """Messages that have been added are still stored and answered."""
@@ -137,7 +144,7 @@ class ExchangePublisher(OrderedPublisher):
             return None
         if route is None or route.exchange.is_internal:
             return None
-        if self._disk.full and not self._disk_admission.is_known_to_admit(route.topic_ids):
+        if self._disk.is_needed and not self._disk.is_known_to_admit(route.topic_ids):
             return None
         if not is_current:
             return _provisional(route, keys)
@@ -162,12 +169,12 @@ class ExchangePublisher(OrderedPublisher):
         admitted: set[str] = set()
         while True:
             found = await find()
-            if not self._disk.full or self._context.deadline is not None:
+            if not self._disk.is_needed or self._context.deadline is not None:
                 return found  # A caller with a deadline gets the leader's refusal instead.
             topic_ids = {one: None for route in routes_of(found) for one in route.topic_ids}
             if admitted.issuperset(topic_ids):
                 return found
-            if await self._disk_admission.admits(topic_ids):
+            if await self._disk.admits(topic_ids):
                 admitted.update(topic_ids)
             else:
                 admitted.clear()
@@ -214,7 +221,7 @@ class ExchangePublisher(OrderedPublisher):
         is_valid = self._barrier.is_current() or route.is_provisional
         if not is_valid or self._ticket.revocation is not None:
             return False
-        if self._disk.full and not self._disk_admission.is_known_to_admit(route.topic_ids):
+        if self._disk.is_needed and not self._disk.is_known_to_admit(route.topic_ids):
             return False
         is_unrestricted = self._context.authorizer is None
         return is_unrestricted or all(map(self._context.has, _sending_rights(route)))
@@ -291,6 +298,10 @@ class ExchangePublisher(OrderedPublisher):
                     raise refused
                 if has_denies and (refused := self._route_denial(message.route)) is not None:
                     raise refused
+
+    def certain_refusal(self, copies: Sequence[RoutedMessage]) -> RefusedCopy | None:
+        """Checks the copies of one message that the caller adds one by one."""
+        return completed(find_refusal_among(self._core.catalog, copies))
 
     async def store(self, messages: Sequence[RoutedMessage]) -> Failures:
         """Submits messages with any number of copies, and waits for the results."""

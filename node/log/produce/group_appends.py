@@ -233,11 +233,21 @@ class GroupAppender:
                 continue
             if copy.append.origin is not None and not self._takes_letters(host, copy):
                 continue
+            if self._is_large_on_short_disk(host, copy):
+                continue
             if shared.leadership.is_parked(copy.number):
                 copy.command = self._node.parked.prepare(host, topic, copy.append)
             if copy.command is None and not self._catalog.is_passive(copy.number):
                 to_load.append(copy)
         return to_load
+
+    def _is_large_on_short_disk(self, host: LocalReplica, copy: _Copy) -> bool:
+        """Returns whether the copy has to be sent by itself, so that it can be refused."""
+        if not self._router.is_short_of_space:
+            return False
+        if (local := self._router.led_here(copy.group_id, loads=False)) is not None:
+            return any(self._router.stopped_backlogs(local, is_early=False))
+        return self._router.may_stop_parked(host, copy.number)
 
     def _takes_letters(self, host: LocalReplica, copy: _Copy) -> bool:
         """Returns whether dead letters may be stored this way. They may not while a backup holds

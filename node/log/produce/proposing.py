@@ -52,6 +52,8 @@ def propose_batch(
     """Proposes the batch if possible. After Delay.VALIDATING, `resume` is called when the caller
     should try again. For a parked instance, `local` is the replica of its shared group."""
     is_parked = local.group_id != batch.group_id
+    if is_parked and node.router.may_stop_parked(local, batch.topic.number):
+        return Delay.PARKED
     try:
         _refuse_if_full(node, local, batch, is_parked=is_parked)
     except RequestRefused as refused:

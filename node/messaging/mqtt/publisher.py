@@ -91,7 +91,9 @@ class MqttPublisher(OrderedPublisher):
     ) -> None:
         """Without `reaches_topics`, messages are neither retained nor mapped. Mapped messages name
         `author` as their user. `on_stored` gets each message and its number of stored copies."""
-        super().__init__(router.routing, user, sent, is_withdrawable=True)
+        super().__init__(
+            router.routing, user, sent, may_name=lambda _: not author, is_withdrawable=True
+        )
         self._router = router
         self._namespace = namespace
         self._author = author

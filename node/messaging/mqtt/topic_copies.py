@@ -11,6 +11,7 @@ from node.base.rpc.call import Deadline
 from node.base.work.budget import NotQuick
 from node.messaging.mqtt.message import MqttMessage, record_of
 from node.messaging.mqtt.retained.service import RetainedMessages, topic_route
+from node.messaging.routing.copy_checks import find_refusal_among
 from node.messaging.routing.router import Headers, LazyRecord, Route
 from node.messaging.routing.service import RoutingCore
 from node.messaging.routing.submission import RoutedMessage
@@ -63,6 +64,8 @@ class TopicCopies:
             if (copy := self._retained.quick_copy(namespace, message, dedup_id)) is None:
                 raise NotQuick
             copies.append(copy)
+        if message.qos and self._routing.work.quickly(find_refusal_among(self._catalog, copies)):
+            raise NotQuick
         return copies
 
     async def resolve(
@@ -86,6 +89,12 @@ class TopicCopies:
                 copies += _to_exchange(route, record)
             else:
                 copies += self._to_topic(target, mapped, record)
+        # The sender of a refused message may repeat it, so no session or topic may get a copy.
+        checking = find_refusal_among(self._catalog, copies)
+        if message.qos and (found := await self._routing.work.run(checking)):
+            _, topic, refusal = found
+            self._routing.copies.statistics.refused.add(topic.topic_id, topic.name, refusal)
+            raise refusal
         return copies
 
     def _mapped(

@@ -41,7 +41,7 @@ from node.messaging.routing.forms import CopyForms
 from node.messaging.routing.single_copy import SingleCopySender
 from node.messaging.routing.statistics import RoutingStatistics
 from node.messaging.routing.submission import CopySequence, Failures, RoutedMessage, Submission
-from node.store.metadata.topics.tables import TopicTables
+from node.store.metadata.catalog import TopicCatalog
 
 
 class CopySender:
@@ -49,7 +49,7 @@ class CopySender:
 
     def __init__(
         self,
-        catalog: TopicTables,
+        catalog: TopicCatalog,
         publisher: BatchingPublisher,
         transient: TransientQueues,
         forms: CopyForms,

@@ -16,7 +16,7 @@ from node.messaging.queues.transient.directory import TransientTarget
 from node.messaging.routing.forms import CopyForms
 from node.messaging.routing.router import Route
 from node.messaging.routing.slices import COPY_OVERHEAD_BYTES
-from node.messaging.routing.submission import RoutesByIndex, Submission
+from node.messaging.routing.submission import CopyRecord, RoutesByIndex, Submission
 
 _TOO_LARGE = RequestRefused(
     "RECORD_TOO_LARGE", "the message exceeds the queue's MaximumMessageSize"
@@ -51,6 +51,8 @@ def build_copies(forms: CopyForms, submission: Submission, routes: RoutesByIndex
             records = [(route, message.data + route.exchange_header, message.has_dedup_id)]
         else:
             records = yield from _converted_records(forms, submission, index, route)
+        if route.extra_copies and (yield from submission.withholds(index, records)):
+            continue
         for form_route, record, has_dedup_id in records:
             if form_route.topic_ids:
                 copy = (index, record, has_dedup_id, form_route.partition)
@@ -62,10 +64,8 @@ def build_copies(forms: CopyForms, submission: Submission, routes: RoutesByIndex
 
 def _converted_records(
     forms: CopyForms, submission: Submission, index: int, route: Route
-) -> Steps[list[tuple[Route, bytes, bool]]]:
-    """Builds a record for each form that the route's queues need, such as an SNS envelope. Each
-    item has the route to the queues that share a record, the record, and whether it has a dedup id.
-    """
+) -> Steps[list[CopyRecord]]:
+    """Builds a record for each form that the route's queues need, such as an SNS envelope."""
     message = submission.messages[index]
     converter = forms.of(message.data, route.exchange.name, has_dedup_id=message.has_dedup_id)
     records = []

@@ -54,6 +54,7 @@ from node.store.metadata.routing.model import (
     StoredBinding,
     StoredExchange,
 )
+from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.names import escape
 from node.store.metadata.topics.topic_settings import settings_of
 from quorumq.v1.records_pb2 import Header, Record
@@ -126,6 +127,8 @@ class Route:
         "key",
         "missing_subscribers",
         "partition",
+        "sample_topics",
+        "sampled_at",
         "subscribers",
         "topic_ids",
         "transient_queues",
@@ -168,6 +171,9 @@ class Route:
         # Every queue gets the record as it is, with `exchange_header` appended.
         self.is_plain = not (self.delayed or self.has_subscribers)
         self._by_form: Mapping[CopyForm, Route] | None = None
+        # A cache for copy_checks.py, and the catalog's `alterations` when it was filled.
+        self.sample_topics: Sequence[Topic] = ()
+        self.sampled_at = -1
 
     def by_form(self) -> Mapping[CopyForm, Route]:
         """Divides the queues by the form of their copies."""

@@ -11,6 +11,9 @@ queues refuses its copy:
 - If the queue has been deleted, the copy ends with it. But a queue that was deleted as empty cannot
   have had the copy, so the message then fails if none of its queues has stored it.
 
+If copy_checks.py predicts such a refusal, a publisher that would retry gets it before any copy is
+sent.
+
 An SNS subscription with a RedrivePolicy gets a second chance before these rules apply: its refused
 copy is sent to its dead-letter queue.
 """
@@ -29,6 +32,7 @@ from node.base.work.budget import WorkBudget
 from node.base.work.steps import Steps
 from node.log.produce.publications import OnOutcomes, Outcome, PublishOptions
 from node.messaging.queues.transient.directory import TransientTarget
+from node.messaging.routing.copy_checks import find_refusal
 from node.messaging.routing.refusals import (
     MayName,
     RefusedByAllQueues,
@@ -41,14 +45,17 @@ from node.messaging.routing.refusals import (
 )
 from node.messaging.routing.router import Route, RoutedQueue
 from node.messaging.routing.statistics import RoutingStatistics
+from node.store.metadata.backlogs import without_backlog_name
+from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.routing.model import DEFAULT_EXCHANGE
 from node.store.metadata.topics.model import Topic
-from node.store.metadata.topics.tables import TopicTables
 
 # For each message, why one of its copies was refused.
 Failures = list[RequestRefused | None]
 # Where to send some messages of a submission, by their indexes.
 RoutesByIndex = dict[int, Route]
+# The route to the queues that share a record, the record, and whether it has a dedup id.
+CopyRecord = tuple[Route, bytes, bool]
 
 _DELETED = ("TOPIC_NOT_FOUND", "TOPIC_REPLACED")
 _QUEUE_DELETED = RequestRefused("TOPIC_NOT_FOUND", "the queue was deleted")
@@ -91,6 +98,7 @@ class CopySequence:
         # These got copies of the latest submission. OrderedPublisher waits while they are full.
         self.last_topics: list[Topic] = []
         self.ignores_subscribers = ignores_subscribers
+        self.checks_first = False  # A message that is certain to fail is sent to no queue.
         self._work = work
         self.unfinished: deque[Steps[None]] = deque()  # Only the first of them is running.
         self._idle = asyncio.Event()
@@ -126,7 +134,7 @@ class _DeadLetter(NamedTuple):
 class Submission:
     """Holds the messages of one call of `CopySender.send`, and collects the queues' answers."""
 
-    _catalog: TopicTables
+    _catalog: TopicCatalog
     _statistics: RoutingStatistics
     sequence: CopySequence
     options: PublishOptions
@@ -160,6 +168,20 @@ class Submission:
             else:
                 self._report(index, None, failure)
         return routes
+
+    def withholds(self, index: int, records: Sequence[CopyRecord]) -> Steps[bool]:
+        """Returns whether a queue is certain to fail the message, so that no copy may be sent."""
+        if not self.sequence.checks_first or self._sent_dead_letters is not None:
+            return False
+        for route, record, has_dedup_id in records:
+            found = yield from find_refusal(self._catalog, route, record, has_dedup_id=has_dedup_id)
+            if found is not None:
+                self.queue_refused(index, found.topic.topic_id, found.topic.name, found.refusal)
+        _, refusal = self._replicated_refusals.get(index, ("", self.failures[index]))
+        if refusal is not None:
+            self.dead_letters.pop(index, None)
+            self._report(index, None, refusal)
+        return refusal is not None
 
     def take_dead_letter_routes(self) -> Steps[RoutesByIndex]:
         """Empties `dead_letters`, and returns the routes to their dead-letter queues."""
@@ -268,7 +290,7 @@ class Submission:
         if refusal is not _QUEUE_DELETED:
             self._report(index, storage_id, refusal)
         if not self._may_drop(index, storage_id, refusal):
-            self._fail(index, refusal)
+            self._fail(index, self._as_visible(index, storage_id, refusal))
             return
         self.dropped_copies.setdefault(index, set()).add(storage_id)
         route = self.messages[index].route
@@ -282,6 +304,13 @@ class Submission:
             self._statistics.unroutable.for_subscriber(
                 route.exchange, route.subscribers[storage_id].name
             )
+
+    def _as_visible(self, index: int, storage_id: str, refusal: RequestRefused) -> RequestRefused:
+        if (unnamed := without_backlog_name(refusal)) is refusal:
+            return refusal
+        queues = self.messages[index].route.destinations
+        is_visible = any(self.sequence.may_name(q) for q in queues if q.storage_id == storage_id)
+        return refusal if is_visible else unnamed
 
     def _may_drop(self, index: int, storage_id: str, refusal: RequestRefused) -> bool:
         if refusal is _QUEUE_DELETED:

@@ -171,6 +171,7 @@ class ChannelPublishing:
             context = self._channel.connection.new_context()
             self._publisher = await self._api.routing.open_publisher(context)
             self._publisher.on_answers = self._answer
+            self._publisher.set_answered(self._confirms is not None)
         return self._publisher
 
     async def _wait_for_room(self, publisher: ExchangePublisher) -> None:
@@ -235,6 +236,7 @@ class ChannelPublishing:
             raise precondition_failed("cannot switch from tx to confirm mode")
         if self._publisher is not None:
             self._publisher.flush()  # A batch must not mix messages with and without numbers.
+            self._publisher.set_answered(True)
         self._confirms = self._confirms or ConfirmSequence(self._channel.number)
         if not method.nowait:
             self._channel.send_method(m.ConfirmSelectOk())

@@ -171,6 +171,8 @@ class ExchangeTarget(TargetTerminus):
         if self._unreported is not None:
             self._report_ignored(routing, route)
         self._activity.published += 1
+        if route.extra_copies:
+            self.publisher.set_answered(delivery != PRESETTLED)
         if not route.is_routed:
             self._release(delivery, p.RELEASED)
             delivery = PRESETTLED  # The publisher still counts the message, and charges for it.

@@ -39,8 +39,7 @@ PAGE_RECORDS = 100
 PAGE_RECORDS_MAX = 1_000
 PAGE_BYTES = 1 << 20
 PAGE_BYTES_MAX = 4 << 20
-# A record of this size is still returned alone. The API skips larger ones and reports them.
-MESSAGE_BYTES_MAX = 9 << 20
+MESSAGE_BYTES_MAX = 20 << 20  # This fits the largest record, which is returned alone.
 
 _PARAMETERS = (
     "start",

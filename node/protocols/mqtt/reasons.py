@@ -50,6 +50,7 @@ _OF_REFUSALS = {
         Reason.IMPLEMENTATION_SPECIFIC_ERROR,
     ),
 }
+_BY_CONTENT = ("RECORD_TOO_LARGE", "BATCH_TOO_LARGE", "MALFORMED_BATCH")
 # PUBACK, PUBREC or SUBACK can report these, and the connection continues.
 _ANSWERABLE = (
     Reason.IMPLEMENTATION_SPECIFIC_ERROR,
@@ -63,9 +64,10 @@ _ANSWERABLE = (
 class MqttError(Exception):
     """Rejects a packet. Unless it `is_answerable`, it ends the connection."""
 
-    def __init__(self, reason: Reason, text: str) -> None:
+    def __init__(self, reason: Reason, text: str, *, is_by_content: bool = False) -> None:
         super().__init__(text)
         self.reason = reason
+        self.is_by_content = is_by_content  # Only this message is at fault, and a repeat fails too.
 
     @property
     def is_answerable(self) -> bool:
@@ -89,4 +91,4 @@ def error_of(failure: BaseException) -> MqttError:
     reason = _OF_REFUSALS.get(refused.reason, Reason.SERVER_BUSY)
     if reason in _ANSWERABLE and refused.is_temporary:
         reason = Reason.SERVER_BUSY
-    return MqttError(reason, refused.error.message)
+    return MqttError(reason, refused.error.message, is_by_content=refused.reason in _BY_CONTENT)

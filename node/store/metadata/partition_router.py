@@ -10,7 +10,7 @@ operation_runner.py runs it. It waits while there is no leader, and retries when
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import cache, lru_cache, partial
 from typing import Any, get_type_hints
@@ -31,6 +31,7 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, not_enabled
 from node.base.rpc.fan_out import ask_all
 from node.base.work.budget import LARGE_BYTES
+from node.store.metadata.backlogs import backlog_refusal, oversized_backlogs
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.cluster_version import raise_cluster_version
 from node.store.metadata.epoch_waits import EpochWaits
@@ -46,11 +47,12 @@ from node.store.metadata.partition_operations import (
 )
 from node.store.metadata.read_only import read_only_state
 from node.store.metadata.settlement_holds import SettlementHolds
-from node.store.metadata.topics.model import PARTITIONS_PER_TOPIC_MAX, Topic
+from node.store.metadata.topics.model import PARTITIONS_PER_TOPIC_MAX, Subscription, Topic
 from node.store.metadata.topics.names import full_name as full_name
 from node.store.metadata.workers import worker_of
 from node.store.replica.local import LocalReplica, LocalReplicas
 from node.store.replica.repair import repair_replica
+from node.store.replica.shared_store import SharedStore
 from node.v1 import forward_pb2 as wire
 from node.v1.growth_pb2 import FenceEpochRequest, FenceEpochResponse
 from quorumq.channel import Kind, WireMessage, method
@@ -586,6 +588,7 @@ class PartitionRouter:
         disk_full: bool,
         reserve_share: float = 0.0,
         frees_space: bool = False,
+        is_early: bool = False,
     ) -> None:
         """Raises RequestRefused DISK_FULL if a partition that is led here cannot accept records,
         because this node's disk is full (`disk_full`) or too few replicas have space.
@@ -593,7 +596,14 @@ class PartitionRouter:
         The partition is exempt while it holds less than `reserve_share` of the disks' remaining
         reserve. That limit falls as the reserve does, so each further backlog takes less of it.
         A batch that `frees_space`, as dead letters and tombstones do, may use a part of it too.
+
+        With a `reserve_share`, it also refuses a partition whose backlog nobody consumes, before
+        that fills the disk. `SpaceAccount.backlog_bytes_max` explains `is_early`.
         """
+        if reserve_share and self._cluster.space.is_short:
+            row = next(self.stopped_backlogs(local, is_early=is_early), None)
+            if row is not None:
+                raise backlog_refusal(self.catalog, row)
         if not disk_full and self._cluster.takes_records(local.raft):
             return
         reserve_bytes = self._cluster.reserve_bytes(local.raft)
@@ -606,6 +616,25 @@ class PartitionRouter:
             node_id = self.catalog.machine_of(self.node_id)
             raise RequestRefused("DISK_FULL", f"node {node_id} has no disk room")
         raise RequestRefused("DISK_FULL", "too few live replicas of the partition have disk room")
+
+    @property
+    def is_short_of_space(self) -> bool:
+        return self._cluster.space.is_short
+
+    def stopped_backlogs(self, local: LocalReplica, *, is_early: bool) -> Iterator[Subscription]:
+        """Yields the subscriptions whose backlog keeps a partition from accepting records."""
+        bytes_max = self._cluster.space.backlog_bytes_max(is_early=is_early)
+        return oversized_backlogs(self.catalog, local, bytes_max)
+
+    def may_stop_parked(self, host: LocalReplica, topic_number: int) -> bool:
+        """Returns whether a parked instance is so large that `refuse_if_full` has to examine it."""
+        space = self._cluster.space
+        if not space.is_short or not isinstance(host.store, SharedStore):
+            return False
+        with suppress(CorruptRow):  # Loading the instance reports the damage.
+            _, stored_bytes = host.store.sizes.of(topic_number)
+            return stored_bytes > space.backlog_bytes_max(is_early=True)
+        return True
 
     async def repair(self, local: LocalReplica, error: StorageError) -> bool:
         """Repairs or fetches the data that a read has failed on. Returns whether it succeeded."""

@@ -3,7 +3,7 @@
 A failed write stops the node, so it acts before the disk is full. Below `disk_free_bytes_min` it
 transfers its leaderships, and accepts only dead letters and the appends of small partitions.
 It still serves reads and follows, so that no group loses its quorum, and it accepts all appends
-again when space returns.
+again when space returns. Backlogs that nobody consumes are stopped earlier (see backlogs.py).
 
 While its disk is full, the node asks its peers to give it no leaderships, and to rely on it less.
 cluster/disk_health.py handles a disk that is slow or hangs.
@@ -109,6 +109,7 @@ class DiskWatch:
         self.free_bytes = self._disk.disk_free_bytes()
         self._forecast.add(asyncio.get_running_loop().time(), self.free_bytes)
         unclaimed_bytes = self.free_bytes - self.space.incoming_bytes()
+        self.space.limit_backlogs(unclaimed_bytes - self.disk_free_bytes_min)
         if not self.full and unclaimed_bytes < self.disk_free_bytes_min:
             self.full = True
             self._filled.set()

@@ -50,13 +50,14 @@ async def test_a_native_publisher_hears_of_every_refusal(cluster, *, config, rea
     await caller.publish("", "picky", dedup_id="first")
     fields = {"value": bytes(2_000), "dedup_id": "second"}
     result = await caller.publish("amq.fanout", **fields)
-    assert result.queues == ["own"]
+    is_sent = reason == "DEDUP_FULL"  # Only the queue's leader knows that.
+    assert result.queues == ["own"] * is_sent
     assert f"REASON_{reason}" in str(result.error)
     assert refused_copies(cluster) == {("default/picky", reason): 1}
     for address in (("amq.direct", ""), ("", "picky")):
         result = await caller.publish(*address, **fields)
         assert f"REASON_{reason}" in str(result.error)
-    assert await (await cluster.channel()).count("own") == 1
+    assert await (await cluster.channel()).count("own") == is_sent
 
 
 @pytest.mark.longer
@@ -74,7 +75,7 @@ async def test_a_refusal_is_reported_in_every_mode(cluster):
         await transactional.call(m.TxCommit())
     assert [one.body for one in await plain.take(2, m.BasicReturn)] == [b"partly", b"refused"]
     for channel in (plain, confirms):
-        assert await channel.count("own") == 2
+        assert await channel.count("own") == 1, "only from the publisher that will not retry"
     assert refused_copies(cluster) == {("default/picky", "MALFORMED_BATCH"): 6}
     plain.publish("picky")
     with closes("channel", 406, "no key"):

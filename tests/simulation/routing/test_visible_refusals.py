@@ -1,6 +1,7 @@
 """Tests what publishers and operators see of refused and delayed messages."""
 
 import asyncio
+from random import Random
 
 import pytest
 
@@ -39,12 +40,10 @@ async def test_each_result_separates_the_queues_that_stored_from_those_that_refu
     )
     stored = routing.PublishResult(queue_count=2, queues=["own", "picky"])
     refusal = routing.QueueRefusal(queue="picky", reason=errors.REASON_RECORD_TOO_LARGE)
-    partly = routing.PublishResult(
-        queue_count=2, queues=["own"], refused_count=1, refusals=[refusal]
-    )
+    withheld = routing.PublishResult(queue_count=2, refused_count=2, refusals=[refusal])
     assert response.results[1].error.reason == errors.REASON_RECORD_TOO_LARGE
     response.results[1].ClearField("error")
-    assert list(response.results) == [stored, partly, stored]
+    assert list(response.results) == [stored, withheld, stored]
     failed = await caller.publish("amq.direct", value=LARGE)
     assert failed.HasField("error")
     assert (list(failed.queues), list(failed.refusals)) == ([], [refusal])
@@ -77,6 +76,22 @@ async def test_an_error_names_the_refusing_queue_to_those_who_may_describe_it(se
         assert result.error.message.startswith(which)
         with pytest.raises(RequestRefused, match=f"RECORD_TOO_LARGE: {which}"):
             await api.transactions.transact(step, context())
+
+
+@pytest.mark.longer
+@secured
+async def test_a_stopped_backlog_is_named_to_those_who_may_describe_its_queue(setup):
+    owner = RoutingCaller(setup.cluster, 1, root)
+    await owner.queues("forgotten")
+    await owner.bind("amq.fanout", "forgotten")
+    for _ in range(2):
+        await owner.publish("amq.fanout", value=Random(0).randbytes(1 << 20))
+    for broker in setup.cluster.brokers():
+        broker.cluster.space.limit_backlogs(left_bytes=0)
+    ann = RoutingCaller(setup.cluster, 1, await setup.user("ann", "produce default/amq.fanout"))
+    for caller, which in ((owner, "queue default/forgotten"), (ann, "a queue")):
+        result = await caller.publish("amq.fanout")
+        assert result.error.message.endswith(f"dead letters of {which}")
 
 
 @pytest.mark.exhaustive

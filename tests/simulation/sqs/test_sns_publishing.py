@@ -251,6 +251,7 @@ async def test_a_message_that_is_too_large_for_a_queue_is_redriven_or_fails(sns)
     await sns.subscribed("t", "small", small)
     with refused("InvalidState", "queue small "):
         await sns.publish("t", "x" * 1025)
+    assert await sns.bodies("dead") == []
     assert await undelivered(sns) == [(1, ["small"])]
 
 

@@ -251,6 +251,12 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $value | humanize }} records reached their attempt limit within an hour. `quorumq lag` shows where."
+      - alert: QuorumqPublishersStopped
+        expr: max by (job, topic, subscription) (quorumq_problem{kind="publishers_stopped"}) > 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "Disk space is short, and {{ $labels.topic }} refuses records because nobody consumes its backlog ({{ $labels.subscription }}). `quorumq cluster health` names a remedy."
       - alert: QuorumqDeadLettersWait
         expr: max by (job, topic, subscription) (quorumq_problem{kind=~"dead_letters_wait|no_dead_letter_target"}) > 0
         for: 15m

@@ -44,6 +44,8 @@ def subscription_problems(
         summary = f"{counted(count, 'failing record')} in {_label(one)}"
         advice = "They are being retried. Trace one to read why its attempts failed"
         yield problem("failing_records", NOTICE, summary, advice, value=count)
+    if one.stopped_partitions:
+        yield _stop_problem(one)
     yield from _dead_letter_problems(one)
     if one.controls.paused:
         yield _pause_problem(one, now_ms)
@@ -92,6 +94,16 @@ def _backlog_problems(
             " consumers or make them faster"
         )
         yield problem("backlog_grows", NOTICE, summary, advice, value=one.backlog_records)
+
+
+def _stop_problem(one: pb.SubscriptionStatistics) -> pb.Problem:
+    summary = f"disk space is short, so the publishers of {_label(one)} are stopped"
+    unsettled = one.backlog_records + one.leased_records
+    if one.dead_lettering_records > unsettled or one.consumers:
+        advice = f"It keeps {counted(one.dead_lettering_records, 'dead letter')}. {_commands(one)}"
+    else:
+        advice = f"Nobody consumes its {counted(unsettled, 'record')}. {_remedy(one)}"
+    return problem("publishers_stopped", WARNING, summary, advice, value=one.stopped_partitions)
 
 
 def _pause_problem(one: pb.SubscriptionStatistics, now_ms: int) -> pb.Problem:

@@ -204,7 +204,7 @@ class Sender:
         A new message comes without `indexes`. If its copies are too much work for one turn of the
         event loop, `_accept_in_turns` calls this again for one range of them at a time.
         """
-        message, done, within, is_repeatable = send
+        message, done, within, _ = send
         if indexes is None:
             if message.new_queue is not None or message.ignored:
                 self._reporter.of_message(message, copies)
@@ -213,12 +213,12 @@ class Sender:
                 if per_turn < len(copies):
                     return self._accept_in_turns(send, copies, per_turn)
             indexes = range(len(copies))
-        # A repeated transaction is a new attempt, so its messages must not count as duplicates.
-        dedup_id = short_id(message.message_id) if is_repeatable and within is None else ""
         try:
-            routed, schedules = _encoded(message, copies, indexes, dedup_id, self._parts.api)
+            routed, schedules = _encoded(message, copies, indexes, _dedup_id(send), self._parts.api)
             if within is not None:
                 within.add(routed, schedules)
+            elif len(copies) == len(indexes) > 1:
+                self._check_members(routed)
         except DestinationError as error:
             send.fail(error)
             return None
@@ -237,16 +237,35 @@ class Sender:
 
     async def _accept_in_turns(self, send: Send, copies: tuple[Copy, ...], per_turn: int) -> None:
         """Encodes further copies only when the earlier ones are stored, which bounds the memory."""
-        starts = range(0, len(copies), per_turn)
-        send = send._replace(done=_AllCopies(len(starts), send.done))
-        for start in starts:
+        turns = [range(len(copies))[at : at + per_turn] for at in range(0, len(copies), per_turn)]
+        try:
+            if send.within is None:
+                await self._check_in_turns(send, copies, turns)
+        except DestinationError as error:
+            send.fail(error)
+            return
+        send = send._replace(done=_AllCopies(len(turns), send.done))
+        for indexes in turns:
             await asyncio.sleep(0)
-            if start:
+            if indexes.start:
                 await self.progress.wait()
-            indexes = range(start, min(start + per_turn, len(copies)))
             waiting = self._accept(send, copies, indexes)
             if waiting is not None:
                 await waiting
+
+    async def _check_in_turns(
+        self, send: Send, copies: tuple[Copy, ...], turns: list[range]
+    ) -> None:
+        for indexes in turns:
+            await asyncio.sleep(0)
+            routed, _ = _encoded(send.message, copies, indexes, _dedup_id(send), self._parts.api)
+            self._check_members(routed)
+
+    def _check_members(self, routed: list[RoutedMessage]) -> None:
+        """Raises DestinationError if a member of a composite destination is certain to refuse."""
+        assert self._publisher is not None
+        if (found := self._publisher.certain_refusal(routed)) is not None:
+            raise error_of(naming_queue(found.refusal, found.route.destinations[0]))
 
     async def _schedule_all(
         self, requests: list[CreateScheduleRequest], done: SendListener
@@ -334,6 +353,11 @@ def _copies_per_turn(message: Message) -> int:
     size = sum(len(value) for pair in pairs for value in pair if isinstance(value, str | bytes))
     size += len(message.body or b"") + _COPY_BYTES + _PROPERTY_BYTES * len(message.properties)
     return max(1, _COPIED_BYTES_MAX // size)
+
+
+def _dedup_id(send: Send) -> str:
+    """A repeated transaction is a new attempt, so its messages must not count as duplicates."""
+    return short_id(send.message.message_id) if send.is_repeatable and send.within is None else ""
 
 
 def _encoded(

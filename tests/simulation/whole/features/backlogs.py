@@ -1,5 +1,7 @@
-"""Lets a queue without consumers fill the disks, restarts nodes, and applies one remedy.
+"""Lets a queue grow until it is refused, restarts nodes, and applies one remedy.
 
+With a consumer that takes nothing, the queue fills the disks. Without one, its leader must stop it
+earlier, and health must name it.
 An open transaction may hold the backlog, and health must then name it.
 Small queues of every protocol must carry on meanwhile. Afterwards the cluster must be healthy, with
 the space back on every disk and balanced accounts. This follows the judgement of the other traffic,
@@ -55,6 +57,7 @@ class _Outage:
         self._backlog_bytes = random.choice([12, 20, 32, 52, 52]) * _MIB
         self._padding = b64encode(random.randbytes(_PADDING_BYTES))
         self._has_transaction = random.random() < 0.3
+        self._is_forgotten = random.random() < 0.3
         self._transaction = None
         self._sent = 0
         self._confirmed = set()
@@ -68,7 +71,13 @@ class _Outage:
         used_before = {disk: disk.used_bytes() for disk in self._disks.values()}
         self._draw_limits()
         async with self._step("filling"):
-            await self._fill()
+            if self._is_forgotten:
+                await self._fill()
+                await self._check_early_stop()
+            else:
+                queue = _BACKLOG.topic, _BACKLOG.subscription
+                async with world.client.consumer(*queue, selector="absent = 1"):
+                    await self._fill()
         async with self._step("restarting"):
             await self._restart()
         async with self._step("using small queues"):
@@ -154,6 +163,17 @@ class _Outage:
             refusals = refusals + 1 if await self._publish() == "DISK_FULL" else 0
         if absent is not None:
             absent.start()
+
+    async def _check_early_stop(self):
+        """A replica on a smaller disk than its leader's may be full, but not all of them."""
+        admin = self._world.client.admin
+        assert not all(node.disk_full for node in (await admin.get_cluster()).nodes)
+        while not any(
+            one.kind == "publishers_stopped" and one.topic == f"default/{_BACKLOG.topic}"
+            for one in (await admin.get_statistics(_BACKLOG.topic)).problems
+        ):
+            await self._publish()  # The leadership may have moved to a larger disk.
+        self._world.facts["backlog: stopped early"] += 1
 
     async def _publish(self):
         """Returns the reason of a refusal."""
