@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 import logging
+import math
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -227,10 +228,14 @@ class CoordinatorTerm:
         await self._ready(self._is_loaded)
         lease_id = self.rows.next_epoch()
         row = pb.MqttTenureRow(node_id=request.node_id, incarnation=request.incarnation)
-        self._leases[lease_id] = _Lease(row, self._now())
-        self._has_work.set()
-        self.rows.put(LEASES, lease_id, row.SerializeToString())
-        await self.rows.committed()
+        # The node cannot renew it until it is stored, which may take longer than a lease lasts.
+        lease = self._leases[lease_id] = _Lease(row, heard_at=math.inf)
+        try:
+            self.rows.put(LEASES, lease_id, row.SerializeToString())
+            await self.rows.committed()
+        finally:
+            lease.heard_at = self._now()
+            self._has_work.set()
         return pb.MqttLeaseResponse(tenure=lease_id, term=self.rows.term)
 
     def _end_predecessors(self, lease_id: int, row: pb.MqttTenureRow) -> None:
@@ -277,7 +282,7 @@ class CoordinatorTerm:
 
     def _sleep_s(self) -> float | None:
         now = self._now()
-        waits = [lease.heard_at + _LEADER_LEASE_S - now for lease in self._leases.values()]
+        waits = [min(one.heard_at, now) + _LEADER_LEASE_S - now for one in self._leases.values()]
         if self._will_heap:
             waits.append(min(_SLEEP_S_MAX, (self._will_heap[0][0] - self._wall_ms()) / 1000))
         return max(0.001, min(waits)) if waits else None

@@ -266,9 +266,9 @@ class NodeLease:
         if self.has_ended or not response.tenure:
             self._cut_off()
             return
+        request.tenure = response.tenure  # On slow disks, a new beginning would be as late.
         if self._loop.time() >= asked_at + LEASE_S:
             return  # The answer may date from before a pause, and proves nothing.
-        request.tenure = response.tenure
         request.term = response.term
         request.position = response.position
         self._valid_until = asked_at + LEASE_S
