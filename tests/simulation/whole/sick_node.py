@@ -69,7 +69,7 @@ class Bystanders:
         await asyncio.gather(*(queue.create() for queue in self._queues))
 
     @asynccontextmanager
-    async def working(self, declare_pause_s=1.0):
+    async def working(self, declare_pause_s=1.0, *, catch_up_s=_RETURN_S_MAX):
         """Ends when every request has been answered, and the consumers have caught up."""
         around = self._around
         async with TaskGroup("consumers") as consumers:
@@ -80,7 +80,7 @@ class Bystanders:
                     tasks.start(queue.declare(partial(around.pause, declare_pause_s)), name="add")
                 yield
                 around.is_over = True
-            deadline = now() + _RETURN_S_MAX
+            deadline = now() + catch_up_s
             while not around.checker.is_drained and now() < deadline:  # noqa: ASYNC110
                 await asyncio.sleep(0.1)
             consumers.cancel()
