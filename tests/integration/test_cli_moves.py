@@ -19,6 +19,8 @@ async def test_a_waiting_record_is_corrected_and_others_are_moved(single_node, t
         for number in range(4):
             await client.send(topic, b'{"id":%d}' % number)
         replace = ("record", "replace", topic, "queue", "0:1", "--value-file", "-")
+        endless = await quorumq(single_node, *replace[:-1], "/dev/zero")
+        assert (endless.code, "more than 65536 bytes" in endless.err) == (failures.USAGE, True)
         for body, code in (b"", failures.USAGE), (b"[]", failures.OK), (b"{}", failures.NOT_FOUND):
             assert (await quorumq(single_node, *replace, given=body)).code == code
         move = ("-o", "json", "record", "move", topic, "queue", "--to", slow, "queue")

@@ -20,6 +20,7 @@ from node.api.admin.scans import OFFSET_MAX
 from node.base.background.timing import RETRY_S, poll_until
 from node.base.consent import counted_ends, parsed
 from node.base.filters.cel import FilterError, search_filter
+from node.base.records.batches import NEW_BODY_BYTES_MAX
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, check_within
 from node.base.rpc.field_masks import refuse_unknown_fields
@@ -41,7 +42,6 @@ from node.store.metadata.topics.model import Subscription, SubscriptionKind, Top
 from quorumq.v1 import admin_pb2 as pb
 
 REDRIVE_BYTES_MAX = 16_384  # of a request: the catalog keeps it for a day
-VALUE_BYTES_MAX = 65_536  # of a new body, which the catalog keeps in addition
 _COUNT_TIMEOUT_S = 2.0
 SOURCES_BYTES_MAX = 12_000  # The operation stores their names.
 _SEARCH_TIMEOUT_S = 5.0
@@ -214,8 +214,8 @@ def _check_record_options(request: pb.RedriveRequest) -> None:
         return
     if request.discard or len(request.selection.records) != 1:
         raise bad_request("value", "replaces the body of one record, which the selection names")
-    if len(request.value) > VALUE_BYTES_MAX:
-        raise bad_request("value", f"has {len(request.value)} bytes, {VALUE_BYTES_MAX} are allowed")
+    if (size := len(request.value)) > NEW_BODY_BYTES_MAX:
+        raise bad_request("value", f"has {size} bytes, {NEW_BODY_BYTES_MAX} are allowed")
 
 
 def _check_own_topic(wanted: pb.RedriveRequest) -> None:

@@ -28,6 +28,7 @@ from quorumq.v1 import records_pb2
 RECORD_OVERHEAD_BYTES = 16
 # This limits a request without a partition. Routing a record and reporting it cost 2 µs each.
 SPLIT_RECORDS_MAX = 10_000
+NEW_BODY_BYTES_MAX = 65_536  # of a body that replaces a record's, which the catalog has to keep
 _STEP_RECORDS = 256
 _BATCH_OVERHEAD_BYTES = 64  # This bounds a batch's own fields, apart from the producer's state.
 

@@ -6,6 +6,7 @@ from typing import BinaryIO
 
 import click
 
+from node.base.records.batches import NEW_BODY_BYTES_MAX
 from node.cli.framework import option
 from node.cli.framework.labels import subscription_label
 from node.cli.framework.session import parse_number_pair
@@ -112,10 +113,15 @@ def replace(topic: str, subscription: str, positions: tuple[str, ...], body: byt
 
 
 def read_body(file: BinaryIO) -> bytes:
-    """Refuses an empty file, which is what a failed command in a pipeline leaves."""
-    if body := file.read():
-        return body
-    raise click.BadParameter("the new body is empty", param_hint="--value-file")
+    """Refuses an empty file, which is what a failed command in a pipeline leaves, and a file that
+    is too large, of which it reads only the beginning."""
+    body = file.read(NEW_BODY_BYTES_MAX + 1)
+    if not body:
+        raise click.BadParameter("the new body is empty", param_hint="--value-file")
+    if len(body) > NEW_BODY_BYTES_MAX:
+        text = f"the new body has more than {NEW_BODY_BYTES_MAX} bytes"
+        raise click.BadParameter(text, param_hint="--value-file")
+    return body
 
 
 def _move_request(
