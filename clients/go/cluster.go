@@ -220,18 +220,17 @@ func (c *cluster) tlsMismatch(strict bool) (mismatch *Error) {
 
 // topic returns the current metadata of a topic.
 func (c *cluster) topic(ctx context.Context, name string) (*pb.TopicMetadata, error) {
-	return c.topicMetadata(ctx, name, false)
+	return c.topicMetadata(ctx, &pb.GetMetadataRequest{Topics: []string{name}})
 }
 
-// topicMetadata is like topic. With confirmPartitions, a node that may have missed added partitions does not answer.
-func (c *cluster) topicMetadata(ctx context.Context, name string, confirmPartitions bool) (*pb.TopicMetadata, error) {
-	request := &pb.GetMetadataRequest{Topics: []string{name}, ConfirmPartitions: confirmPartitions}
+// topicMetadata is like topic, for a request with options that names one topic.
+func (c *cluster) topicMetadata(ctx context.Context, request *pb.GetMetadataRequest) (*pb.TopicMetadata, error) {
 	reply, err := c.admin.GetMetadata(ctx, request)
 	if err != nil {
 		return nil, err
 	}
 	if len(reply.Topics) != 1 || reply.Topics[0].PartitionCount == 0 || reply.Topics[0].HashSlots == 0 {
-		return nil, newError("INTERNAL", "the node returned no metadata for topic %s", name)
+		return nil, newError("INTERNAL", "the node returned no metadata for topic %s", request.Topics[0])
 	}
 	return reply.Topics[0], nil
 }

@@ -1,6 +1,7 @@
 package quorumq
 
 import (
+	"cmp"
 	"encoding/binary"
 	"hash/crc32"
 	"time"
@@ -79,8 +80,9 @@ func (m *Message) group() []byte {
 }
 
 // partitionIn returns the partition of a key, group or dedup id, whose CRC-32 is hash, by the topic's key_hash setting.
-func partitionIn(topic *pb.TopicMetadata, key []byte, hash uint32) int {
-	switch topic.KeyHash {
+// The fallback applies if the topic sets none.
+func partitionIn(topic *pb.TopicMetadata, fallback pb.KeyHash, key []byte, hash uint32) int {
+	switch cmp.Or(topic.KeyHash, fallback) {
 	case pb.KeyHash_KEY_HASH_MURMUR2:
 		return kafkaPartition(key, int(topic.PartitionCount))
 	case pb.KeyHash_KEY_HASH_CRC32:

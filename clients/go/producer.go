@@ -72,6 +72,7 @@ type Producer struct {
 	client        *Client
 	name          string // The topic's name as the program gave it.
 	options       ProducerOptions
+	keyHash       pb.KeyHash // It places keys while the topic sets no hash.
 	lastSequences map[int]int64
 	ctx           context.Context // It ends the goroutines in background.
 	cancel        context.CancelFunc
@@ -112,6 +113,9 @@ func (c *Client) NewProducer(ctx context.Context, topic string, options *Produce
 		client: c, name: topic, options: o, lastSequences: map[int]int64{},
 		dedupQueues: map[int]*sendQueue{}, streams: map[*node]*produceStream{},
 	}
+	if p.keyHash, err = p.chooseKeyHash(ctx, metadata); err != nil {
+		return nil, err
+	}
 	opened, err := p.openIdentity(ctx)
 	if err != nil {
 		return nil, err
@@ -121,6 +125,19 @@ func (c *Client) NewProducer(ctx context.Context, topic string, options *Produce
 		return nil, err
 	}
 	return p, nil
+}
+
+// chooseKeyHash asks which hash fits the stored keys, unless the options or the topic decide.
+func (p *Producer) chooseKeyHash(ctx context.Context, topic *pb.TopicMetadata) (pb.KeyHash, error) {
+	if p.options.KafkaKeyHash {
+		return pb.KeyHash_KEY_HASH_MURMUR2, nil
+	}
+	if topic.KeyHash != pb.KeyHash_KEY_HASH_UNSPECIFIED || topic.PartitionCount == 1 {
+		return pb.KeyHash_KEY_HASH_QUORUMQ, nil
+	}
+	request := &pb.GetMetadataRequest{Topics: []string{p.name}, ChooseKeyHash: true}
+	chosen, err := p.client.cluster.topicMetadata(ctx, request)
+	return chosen.GetKeyHash(), err
 }
 
 func (p *Producer) openIdentity(ctx context.Context) (*pb.OpenProducerResponse, error) {
@@ -242,16 +259,18 @@ func (p *Producer) route(m *Message, r *encodedRecord) (*sendQueue, *Error) {
 	switch {
 	case m.Partition != nil:
 		partition = *m.Partition
-	case m.Key != nil && p.options.KafkaKeyHash && p.routing.KeyHash == pb.KeyHash_KEY_HASH_UNSPECIFIED:
-		partition, r.isPinned = kafkaPartition(m.Key, len(p.queues)), true
+	case m.Key != nil && m.Value == nil && cmp.Or(p.topic.KeyHash, p.keyHash) == pb.KeyHash_KEY_HASH_UNKNOWN:
+		p.refresh() // It may have been set.
+		return nil, newError("BAD_REQUEST", "a tombstone could miss its key, because the stored keys of topic %s "+
+			"do not tell their hash; set the topic's key_hash, or name the partition", p.name)
 	case m.Key != nil:
-		partition = partitionIn(p.routing, m.Key, r.keyHash)
+		partition = partitionIn(p.routing, p.keyHash, m.Key, r.keyHash)
 	case m.group() != nil:
 		group := m.group()
-		partition = partitionIn(p.routing, group, crc32.ChecksumIEEE(group))
+		partition = partitionIn(p.routing, pb.KeyHash_KEY_HASH_QUORUMQ, group, crc32.ChecksumIEEE(group))
 	case m.DedupID != "":
 		id := []byte(m.DedupID)
-		partition = partitionIn(p.routing, id, crc32.ChecksumIEEE(id))
+		partition = partitionIn(p.routing, pb.KeyHash_KEY_HASH_QUORUMQ, id, crc32.ChecksumIEEE(id))
 	default:
 		return p.stickyQueue(), nil
 	}

@@ -53,7 +53,8 @@ func (c *Client) NewReader(ctx context.Context, topic string, options *ReaderOpt
 	ctx, cancel := withDefaultTimeout(ctx, callTimeout)
 	defer cancel()
 	// Only a reader that follows would learn later of partitions that the node has missed.
-	metadata, err := c.cluster.topicMetadata(ctx, topic, o.StopAtEnd && len(o.Partitions) == 0)
+	request := &pb.GetMetadataRequest{Topics: []string{topic}, ConfirmPartitions: o.StopAtEnd && len(o.Partitions) == 0}
+	metadata, err := c.cluster.topicMetadata(ctx, request)
 	if err != nil {
 		return nil, err
 	}

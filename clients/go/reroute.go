@@ -61,8 +61,8 @@ func (p *Producer) redistribute(b *batch, source *sendQueue) {
 	pieces := map[*sendQueue]*batch{}
 	for framed, serialized := range b.records() {
 		q := source
-		if key, ok := routingKey(serialized); ok && !b.pinned[len(b.places)] {
-			q = p.queue(partitionIn(p.routing, key, crc32.ChecksumIEEE(key)), source.identity == nil)
+		if key, fallback, ok := p.routingKey(serialized); ok && !b.pinned[len(b.places)] {
+			q = p.queue(partitionIn(p.routing, fallback, key, crc32.ChecksumIEEE(key)), source.identity == nil)
 		}
 		if pieces[q] == nil {
 			pieces[q] = b.newPiece()
@@ -74,19 +74,20 @@ func (p *Producer) redistribute(b *batch, source *sendQueue) {
 	p.buffer.replace(b)
 }
 
-// routingKey returns a serialized record's key, or else its message group, or else its dedup id.
-func routingKey(serialized []byte) (key []byte, ok bool) {
+// routingKey returns a serialized record's key, or else its message group, or else its dedup id. The fallback
+// is the hash for it in a topic that sets none.
+func (p *Producer) routingKey(serialized []byte) (key []byte, fallback pb.KeyHash, ok bool) {
 	var record pb.Record
 	if proto.Unmarshal(serialized, &record) != nil {
-		return nil, false
+		return nil, fallback, false
 	}
 	if record.Key != nil {
-		return record.Key, true
+		return record.Key, p.keyHash, true
 	}
 	for _, h := range record.Headers {
 		if h.Name == groupHeader && h.Value != nil {
-			return h.Value, true
+			return h.Value, fallback, true
 		}
 	}
-	return []byte(record.DedupId), record.DedupId != ""
+	return []byte(record.DedupId), fallback, record.DedupId != ""
 }

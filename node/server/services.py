@@ -500,6 +500,7 @@ class Services:
             copies=self._routing.copies,
             prepared=self._transient.prepared,
             refused=refused,
+            stored_keys=self._admin.metadata.stored_keys,
             counters=self._counters,
             tasks=self._tasks,
         )

@@ -25,6 +25,24 @@ async def test_a_producer_obeys_the_key_hash_and_follows_a_change(libraries, obs
     await in_parallel(libraries, scenario)
 
 
+async def test_tombstones_follow_the_stored_keys_also_after_a_growth(libraries, observer):
+    async def scenario(library):
+        async def partitions():
+            results = await store(producer, [{"key": key, "value": None} for key in KEYS])
+            return [result["partition"] for result in results]
+
+        await library.create_topic(2)
+        async with observer.producer(library.topic, kafka_key_hash=True) as like_java:
+            for key in KEYS:
+                like_java.send(b"", key=key)
+        producer = await library.open("producer")
+        assert await partitions() == [kafka_partition_of(key, 2) for key in KEYS]
+        await observer.admin.alter_topic(library.topic, partitions=3)
+        assert await partitions() == [kafka_partition_of(key, 3) for key in KEYS]
+
+    await in_parallel(libraries, scenario)
+
+
 async def test_a_record_without_a_key_goes_by_its_message_group(libraries, observer):
     def member_of(group, **fields):
         header = {"name": "JMSXGroupID", "type": "string", "value": group.decode()}

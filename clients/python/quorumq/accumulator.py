@@ -16,10 +16,11 @@ from quorumq.arguments import (
 from quorumq.batching import DEDUP_RECORDS_MAX, Batch, PartitionQueue
 from quorumq.connection import Connection, TopicRoute
 from quorumq.delivery import Delivery
-from quorumq.errors import FeatureNotEnabled, PartitionNotFound, RecordTooLarge
+from quorumq.errors import FeatureNotEnabled, InvalidRequest, PartitionNotFound, RecordTooLarge
 from quorumq.opening import OpenedProducer
-from quorumq.partitioner import KAFKA_PARTITIONERS, hashed_bytes, kafka_partition_of, partition_of
+from quorumq.partitioner import KAFKA_PARTITIONERS, hashed_bytes, partition_of
 from quorumq.records import RecordOptions
+from quorumq.v1.admin_pb2 import KEY_HASH_UNKNOWN, KeyHash
 from quorumq.v1.records_pb2 import Record
 from quorumq.wire import record_size
 
@@ -43,7 +44,7 @@ class Accumulator:
         batch_bytes_max: int,
         buffer_bytes_max: int,
         compress: bool,
-        kafka_key_hash: bool,
+        default_key_hash: KeyHash,
         on_resolved: Callable[[Batch], None],
     ) -> None:
         self.queues: list[PartitionQueue] = []
@@ -52,7 +53,7 @@ class Accumulator:
         self.batches: dict[Batch, None] = {}  # not resolved, in order of opening
         self._connection = connection
         self._route = route
-        self._kafka_key_hash = kafka_key_hash
+        self._default_key_hash = default_key_hash  # for keys, while the topic sets no hash
         self._adopt_routing()
         self._delivery = delivery
         self._opened = opened
@@ -89,9 +90,7 @@ class Accumulator:
         self.slot_map = route.slot_map
         self._partition_count = route.partition_count
         self._partitioner = KAFKA_PARTITIONERS.get(route.key_hash)
-        self._key_partitioner = self._partitioner
-        if self._kafka_key_hash and not route.key_hash:
-            self._key_partitioner = kafka_partition_of
+        self._key_partitioner = KAFKA_PARTITIONERS.get(route.key_hash or self._default_key_hash)
         self.uses_slot_map = self._key_partitioner is None
 
     def partition_of(self, hashed: bytes, *, is_key: bool = True) -> int:
@@ -126,6 +125,16 @@ class Accumulator:
             raise FeatureNotEnabled(
                 f"topic {route.name} has feature_level {route.feature_level}: priorities, delays"
                 f" and times to live need {SCHEDULING_LEVEL}"
+            )
+
+    def check_tombstone(self) -> None:
+        """Raises InvalidRequest if a tombstone could miss the partition that holds its key."""
+        route = self._route
+        if (route.key_hash or self._default_key_hash) == KEY_HASH_UNKNOWN:
+            self._connection.refresh_soon(route)  # It may have been set by now.
+            raise InvalidRequest(
+                f"a tombstone could miss its key, because the stored keys of topic {route.name}"
+                " do not tell their hash; set the topic's key_hash, or name the partition"
             )
 
     def queue(self, partition: int) -> PartitionQueue:

@@ -437,6 +437,16 @@ class Connection:
         """Returns what was last learned about the topic, and asks only the first time."""
         return self._routes.get(name) or await self.topic(name, timeout_s=timeout_s)
 
+    async def stored_key_hash(self, route: TopicRoute, *, timeout_s: float) -> admin_pb2.KeyHash:
+        """Asks which hash fits the stored keys, unless the topic leaves no choice."""
+        if route.key_hash or route.partition_count == 1:
+            return admin_pb2.KEY_HASH_QUORUMQ
+        request = admin_pb2.GetMetadataRequest(topics=[route.name], choose_key_hash=True)
+        (topic,) = (await self.call(methods.GET_METADATA, request, timeout_s=timeout_s)).topics
+        if topic.HasField("error"):
+            raise from_message(topic.error)
+        return topic.key_hash
+
     def new_id(self) -> str:
         """Nobody else's: for a session, or for a request that is answered elsewhere."""
         return f"{self.rng.getrandbits(128):032x}"

@@ -43,6 +43,7 @@ from quorumq.records import (
     RecordOptions,
 )
 from quorumq.v1 import records_pb2
+from quorumq.v1.admin_pb2 import KEY_HASH_MURMUR2
 from quorumq.values import Value, encode_value
 from quorumq.wire import framed_record, keyed_heads, plain_head
 
@@ -178,6 +179,9 @@ class Producer:
     async def _open(self) -> None:
         connection, timeout_s = self._connection, self._open_timeout_s
         route = self._route = await connection.topic(self.topic, timeout_s=timeout_s)
+        key_hash = KEY_HASH_MURMUR2
+        if not self._has_kafka_hash:
+            key_hash = await connection.stored_key_hash(route, timeout_s=timeout_s)
         opened = OpenedProducer(None, {})
         if self._idempotent:
             opened = await open_identity(connection, route, name=self.name, timeout_s=timeout_s)
@@ -204,7 +208,7 @@ class Producer:
             batch_bytes_max=self._batch_bytes_max,
             buffer_bytes_max=self._buffer_bytes_max,
             compress=self._compress,
-            kafka_key_hash=self._has_kafka_hash,
+            default_key_hash=key_hash,
             on_resolved=self._batch_resolved,
         )
 
@@ -558,6 +562,8 @@ class Producer:
             raise
         if options is not None:
             to.check_options(options)
+        if value is None and key is not None and partition is None:
+            to.check_tombstone()
         framed = framed_record(record.SerializeToString())
         is_sticky = False
         if headers and key is None and partition is None and GROUP_HEADER_BYTES in framed:

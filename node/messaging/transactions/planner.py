@@ -14,7 +14,8 @@ from dataclasses import dataclass
 from itertools import islice
 
 from cluster.api import RandomSource
-from node.base.records.batches import RECORD_OVERHEAD_BYTES, batch_of
+from node.base.key_hash_text import unknown_hash_text
+from node.base.records.batches import RECORD_OVERHEAD_BYTES, SPLIT_RECORDS_MAX, batch_of
 from node.base.records.ingest import BatchRefused, ingest_lone, ingest_steps
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, refused_of
@@ -38,10 +39,13 @@ from node.partition.coordinator.rows import TRANSACTION_BYTES_MAX
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.routing.model import DEFAULT_EXCHANGE
+from node.store.metadata.stored_keys import StoredKeys
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.topic_settings import settings_of
 from quorumq.v1 import messaging_pb2 as messaging
 from quorumq.v1 import transactions_pb2 as pb
+from quorumq.v1.admin_pb2 import KEY_HASH_UNKNOWN, KEY_HASH_UNSPECIFIED, KeyHash
+from quorumq.v1.records_pb2 import RecordBatch
 
 _EXPANDED_BYTES_MAX = 256 << 20
 
@@ -60,6 +64,7 @@ class StepPlanner:
     refused: RefusedCopies
     random: RandomSource
     copies: CopySender
+    stored_keys: StoredKeys
 
     async def plan(
         self,
@@ -104,7 +109,7 @@ class StepPlanner:
                 if batch.is_copy and refused.reason == "TOPIC_NOT_FOUND":
                     continue
                 raise
-            await work.split(topic, batch.data, is_copy=batch.is_copy)
+            await work.split(topic, batch.data, is_copy=batch.is_copy, key_hash=batch.key_hash)
         return work
 
     async def _add_records(
@@ -119,7 +124,22 @@ class StepPlanner:
             self.router.group_id(topic, records.partition)  # This raises if it does not exist.
             work.add(PlannedBatch(topic, records.partition, data, is_keyed=False))
         else:
-            await work.split(topic, data)
+            key_hash = await self._key_hash(topic, records.batch, deadline)
+            await work.split(topic, data, key_hash=key_hash)
+
+    async def _key_hash(self, topic: Topic, batch: RecordBatch, deadline: Deadline) -> KeyHash:
+        """Chooses the hash as the producer of a client library does. If none fits, only a tombstone
+        is refused, because it would delete nothing in another partition."""
+        if topic.partitions == 1:
+            return KEY_HASH_UNSPECIFIED
+        records = batch.records.records[:SPLIT_RECORDS_MAX]
+        if not (batch.compressed or any(record.HasField("key") for record in records)):
+            return KEY_HASH_UNSPECIFIED
+        key_hash = await self.stored_keys.choose_hash(topic.name, KEY_HASH_UNSPECIFIED, deadline)
+        tombstones = (record.HasField("key") and not record.HasField("value") for record in records)
+        if key_hash == KEY_HASH_UNKNOWN and any(tombstones):
+            raise RequestRefused("BAD_REQUEST", unknown_hash_text(topic.name))
+        return key_hash
 
     async def _add_acks(
         self, work: StepWork, acks: messaging.AckRequest, deadline: Deadline

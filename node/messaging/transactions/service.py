@@ -23,6 +23,7 @@ from node.messaging.transactions.transient_copies import TransientCopies
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.coordinator_placement import CoordinatorPlacement, TopicPlanner
 from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.stored_keys import StoredKeys
 from node.store.metadata.topics.model import TRANSACTIONS_TOPIC
 from node.store.metadata.topics.producer_ids import ProducerIds
 
@@ -41,6 +42,7 @@ class TransactionService:
         copies: CopySender,
         prepared: PreparedCopies,
         refused: RefusedCopies,
+        stored_keys: StoredKeys,
         counters: NodeCounters,
         tasks: TaskGroup,
     ) -> None:
@@ -67,7 +69,7 @@ class TransactionService:
             single_entry,
             attempts,
             unroutable=copies.statistics.unroutable,
-            planner=StepPlanner(router, access, positions, refused, random, copies),
+            planner=StepPlanner(router, access, positions, refused, random, copies, stored_keys),
             produce=produce,
             groups=copies.publisher.groups.requests,
             transient=TransientCopies(coordinators, copies, prepared, tasks),

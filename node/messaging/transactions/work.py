@@ -22,6 +22,7 @@ from node.partition.queues.update import QueueAcks
 from node.store.metadata.topics.key_hashes import partitioner_of
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.topic_settings import settings_of
+from quorumq.v1.admin_pb2 import KEY_HASH_UNSPECIFIED, KeyHash
 
 BATCH_RECORDS_MAX = 1_000
 BATCH_BYTES_MAX = 1 << 20
@@ -43,6 +44,7 @@ class PlannedBatch(NamedTuple):
     write: Callable[[TransactionRef, int, Deadline, bool], Awaitable[None]] | None = None
     follows_inputs: bool = False  # It is written only after all inputs of the step are accepted.
     records: tuple[bytes, ...] = ()  # They are known if `data` is just the `batch_of` them.
+    key_hash: KeyHash = KEY_HASH_UNSPECIFIED  # It has placed the keys if the topic sets no hash.
 
     @property
     def partition_epoch(self) -> int:
@@ -122,6 +124,7 @@ class StepWork:
         is_copy: bool = False,
         partition: int | None = None,
         records: tuple[bytes, ...] = (),
+        key_hash: KeyHash = KEY_HASH_UNSPECIFIED,
     ) -> None:
         """Adds a batch whose records go to the partitions of their keys, unless one is given.
         Raises BatchRefused."""
@@ -133,14 +136,22 @@ class StepWork:
             self._keyless[topic.number] = self._random.randrange(0, topic.partitions)
         steps = split_by_partition(
             data,
-            partition_of=partitioner_of(topic),
+            partition_of=partitioner_of(topic, key_hash),
+            partition_of_group=partitioner_of(topic),
             keyless_partition=self._keyless[topic.number],
             uncompressed_bytes_max=settings_of(topic).limits.batch_bytes_max,
         )
         shares = await in_turns(steps) if is_costly(data) else completed(steps)
         for share in shares:
             self.add(
-                PlannedBatch(topic, share.partition, share.batch, is_keyed=True, is_copy=is_copy)
+                PlannedBatch(
+                    topic,
+                    share.partition,
+                    share.batch,
+                    is_keyed=True,
+                    is_copy=is_copy,
+                    key_hash=key_hash,
+                )
             )
 
     def phases(self) -> list[dict[int, PartitionWork]]:

@@ -1,8 +1,9 @@
 """Chooses the hash for the keys of a topic that does not set `key_hash`.
 
 Kafka clients choose partitions themselves, and do not say by which hash. A tombstone that is sent
-with another hash reaches a partition that does not hold its key, and deletes nothing. The command
-line and the HTTP API therefore compare the latest keys of the partitions with each known hash.
+with another hash reaches a partition that does not hold its key, and deletes nothing. A node
+therefore compares the latest keys of the partitions with each known hash, for the client libraries,
+transactions, the command line and the HTTP API.
 """
 
 from __future__ import annotations
@@ -100,7 +101,8 @@ class StoredKeys:
 
     async def _samples(self, topic: Topic, deadline: Deadline) -> dict[int, KeySample]:
         """Returns samples by partition. An unavailable partition must not stop the writers of the
-        others, so it is waited for only in a topic of Kafka in which no other has a key."""
+        others, so it is waited for only in a topic of Kafka in which no other has a key, or if no
+        partition has answered."""
         samples: dict[int, KeySample] = {}
         unanswered: list[int] = []
         for first in range(0, topic.partitions, _PARTITIONS_AT_ONCE):
@@ -117,7 +119,9 @@ class StoredKeys:
                     samples[partition] = answer
             if sum(len(sample.keys) for sample in samples.values()) >= _KEYS_MAX:
                 break
-        for partition in unanswered if _is_kafka_topic(topic) else ():
+        if not _is_kafka_topic(topic):
+            unanswered = unanswered[:1] if len(unanswered) == topic.partitions else []
+        for partition in unanswered:
             if samples:
                 break
             group_id = topic.group_ids[partition]

@@ -15,6 +15,7 @@ from node.cli.messages.key_partitions import KeyPartitions, with_chosen_hash
 from node.cli.messages.produce import produce_lines
 from node.cli.messages.produce_input import ProduceSettings
 from node.v1.wire_pb2 import ProduceRequest
+from quorumq import errors
 from quorumq.partitioner import kafka_partition_of, librdkafka_partition_of
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.records_pb2 import Record
@@ -97,6 +98,43 @@ async def test_the_tools_refuse_keys_that_fit_no_hash_until_one_is_set(cluster, 
         await run_produce(client, tmp_path / "keys", KEYS, replace(TOMBSTONES, partition=1))
         await client.admin.alter_topic(TOPIC, key_hash="murmur2")
         assert await publish_as_http(cluster, KEYS) == JAVA
+
+
+@pytest.mark.parametrize("partition_of", [kafka_partition_of, librdkafka_partition_of])
+@with_kafka(nodes=1)
+async def test_the_library_uses_the_hash_of_the_stored_keys(cluster, *, partition_of):
+    async with await ClusterBackend(cluster).connect() as client:
+        await client.admin.create_topic(TOPIC, partitions=2)
+        await client.admin.alter_topic(TOPIC, partitions=3)
+        await fill(cluster, partition_of)
+        expected = await partitions_of(client, b"old")
+        assert [(await client.send(TOPIC, None, key=key)).partition for key in KEYS] == expected
+        async with client.transaction() as transaction:
+            for key in KEYS:
+                transaction.send(TOPIC, b"committed", key=key)
+        assert await partitions_of(client, b"committed") == expected
+        # A dedup id keeps its partition, whichever hash places the keys.
+        async with client.producer(TOPIC, kafka_key_hash=True) as other:
+            for name in map(bytes.decode, KEYS):
+                first = await client.send(TOPIC, b"", dedup_id=name)
+                assert (await other.send(b"", dedup_id=name)).partition == first.partition
+
+
+@with_kafka(nodes=1)
+async def test_the_library_refuses_only_tombstones_if_no_hash_fits(cluster):
+    async with await ClusterBackend(cluster).connect() as client:
+        await client.admin.create_topic(TOPIC, partitions=3)
+        await fill(cluster, other_partition_of)
+        await client.send(TOPIC, b"", key=KEYS[0])
+        await client.send(TOPIC, None, key=KEYS[0], partition=1)
+        with pytest.raises(errors.TransactionAborted, match="key_hash"):
+            async with client.transaction() as transaction:
+                transaction.send(TOPIC, None, key=KEYS[0])
+        await client.admin.alter_topic(TOPIC, key_hash="murmur2")
+        with pytest.raises(errors.InvalidRequest, match="key_hash"):
+            await client.send(TOPIC, None, key=KEYS[0])
+        await asyncio.sleep(1)  # The refusal makes the producer fetch the setting.
+        assert [(await client.send(TOPIC, None, key=key)).partition for key in KEYS] == JAVA
 
 
 @with_kafka(nodes=1)

@@ -1,7 +1,7 @@
 import { failure } from "../failures.js";
-import type { TopicMetadata } from "../gen/quorumq/v1/admin_pb.js";
+import { KeyHash, type TopicMetadata } from "../gen/quorumq/v1/admin_pb.js";
 import type { PreparedRecord } from "../records/outgoing.js";
-import { kafkaPartition, partitionForKey, type Route } from "../transport/route.js";
+import { partitionForKey, type Route } from "../transport/route.js";
 import { Batch, BATCH_OVERHEAD_BYTES, type BatchOwner } from "./batch.js";
 import { PartitionQueue } from "./partition-queue.js";
 import { BatchReceipt, type Receipt } from "./receipt.js";
@@ -87,6 +87,12 @@ export class Accumulator implements BatchOwner {
       const message = `priorities, delays and expiry need feature level ${SCHEDULING_LEVEL}, which topic ${name} lacks`;
       throw failure("FEATURE_NOT_ENABLED", message);
     }
+    const { key, value, partition } = record.source;
+    const isHashedTombstone = key != null && value == null && partition === undefined;
+    if (isHashedTombstone && (metadata.keyHash || this.route.defaultKeyHash) === KeyHash.UNKNOWN) {
+      const message = `a tombstone could miss its key, because the stored keys of topic ${name} do not tell their hash`;
+      throw failure("BAD_REQUEST", `${message}; set the topic's key_hash, or name the partition`);
+    }
   }
 
   /** Copies a checked record into a batch. Returns nothing if the buffer is full. An empty buffer takes any record. */
@@ -115,8 +121,9 @@ export class Accumulator implements BatchOwner {
   }
 
   #partitionOf(hashed: Uint8Array | string, isKey: boolean): number {
-    const usesKafkaHash = isKey && this.settings.kafkaKeyHash && !this.routing.keyHash;
-    return usesKafkaHash ? kafkaPartition(hashed, this.routing.partitionCount) : partitionForKey(hashed, this.routing);
+    const { partitionCount, hashSlots, slotMap } = this.routing;
+    const keyHash = isKey ? this.routing.keyHash || this.route.defaultKeyHash : this.routing.keyHash;
+    return partitionForKey(hashed, { partitionCount, hashSlots, slotMap, keyHash });
   }
 
   #addQueues(): void {

@@ -2,6 +2,7 @@ import { setImmediate } from "node:timers/promises";
 import { Deque } from "../deque.js";
 import type { QuorumqError } from "../errors.js";
 import { failure } from "../failures.js";
+import { KeyHash } from "../gen/quorumq/v1/admin_pb.js";
 import { MessagingService, type OpenProducerResponse } from "../gen/quorumq/v1/messaging_pb.js";
 import { type CallOptions, TIMER_MS_MAX, type WaitOptions } from "../options.js";
 import { type OutgoingRecord, PreparedRecord } from "../records/outgoing.js";
@@ -69,6 +70,7 @@ export class Producer implements AsyncDisposable {
   static async open(cluster: Cluster, topic: string, options: ProducerOptions, onClose: () => void): Promise<Producer> {
     const settings = producerSettings(options);
     const route = await cluster.route(topic, options);
+    route.defaultKeyHash = settings.kafkaKeyHash ? KeyHash.MURMUR2 : await cluster.storedKeyHash(route, options);
     const opened = await openIdentity(cluster, topic, options);
     return new Producer(cluster, route, settings, opened, options.name !== undefined, onClose);
   }
@@ -178,7 +180,7 @@ export class Producer implements AsyncDisposable {
     try {
       this.#accumulator.check(prepared);
     } catch (error) {
-      this.#cluster.refresh(this.#route); // The topic's limits or partition count may have been raised.
+      this.#cluster.refresh(this.#route); // The topic's limits, partition count or key hash may have changed.
       throw error;
     }
     return prepared;

@@ -1,7 +1,7 @@
 import type { DescMessage, DescMethodUnary, MessageInitShape, MessageShape } from "@bufbuild/protobuf";
 import type { QuorumqError } from "../errors.js";
 import { amend, expected, failure, fromMessage, isTransient } from "../failures.js";
-import { AdminService, type GetMetadataResponse, type TopicMetadata } from "../gen/quorumq/v1/admin_pb.js";
+import { AdminService, type GetMetadataResponse, KeyHash, type TopicMetadata } from "../gen/quorumq/v1/admin_pb.js";
 import { type CallOptions, integer, type Logger, TIMER_MS_MAX } from "../options.js";
 import { backoffMs, Condition, ignore, now } from "../waiting.js";
 import type { Credentials } from "./credentials.js";
@@ -14,6 +14,12 @@ const CHECK_INTERVAL_MS = 1000;
 /** While one node has other TLS settings, this is how long the others have to come up. */
 const TLS_GRACE_MS = 2000;
 const NEW_TOPIC_KNOWN_WITHIN_MS = 10_000;
+
+/** The options of a request for the metadata of one topic. */
+interface MetadataFlags {
+  confirmPartitions?: boolean;
+  chooseKeyHash?: boolean;
+}
 
 /** Makes one attempt at a request on a node that is ready. */
 type Attempt<T> = (node: Node, timeoutMs: number) => Promise<T>;
@@ -126,7 +132,13 @@ export class Cluster implements NodeContext {
 
   /** Looks up a topic. With `confirmPartitions`, a node that may have missed added partitions refuses. */
   async route(topic: string, options: CallOptions, confirmPartitions = false): Promise<Route> {
-    return new Route(topic, await this.#topicMetadata(topic, options, confirmPartitions));
+    return new Route(topic, await this.#topicMetadata(topic, options, { confirmPartitions }));
+  }
+
+  /** Asks which hash fits the stored keys, unless the topic leaves no choice. */
+  async storedKeyHash({ name, metadata }: Route, options: CallOptions): Promise<KeyHash> {
+    if (metadata.keyHash || metadata.partitionCount === 1) return KeyHash.QUORUMQ;
+    return (await this.#topicMetadata(name, options, { chooseKeyHash: true })).keyHash;
   }
 
   /** Updates a route in the background. The requests that depend on it report any failure. */
@@ -191,9 +203,9 @@ export class Cluster implements NodeContext {
     return !causes.includes(undefined) && (isLastAttempt || isHopeless) ? mismatches[0] : undefined;
   }
 
-  #topicMetadata(topic: string, options: CallOptions, confirmPartitions = false): Promise<TopicMetadata> {
+  #topicMetadata(topic: string, options: CallOptions, flags: MetadataFlags = {}): Promise<TopicMetadata> {
     return this.retry(async (node, timeoutMs) => {
-      const [metadata] = (await this.#metadata(node, [topic], timeoutMs, options.signal, confirmPartitions)).topics;
+      const [metadata] = (await this.#metadata(node, [topic], timeoutMs, options.signal, flags)).topics;
       if (!metadata) throw failure("INTERNAL", `${node.endpoint} sent no metadata of ${topic}`);
       if (!metadata.error) return metadata;
       const isNew = now() < (this.#createdAt.get(topic) ?? -Infinity) + NEW_TOPIC_KNOWN_WITHIN_MS;
@@ -206,9 +218,9 @@ export class Cluster implements NodeContext {
     topics: string[],
     timeoutMs: number,
     signal?: AbortSignal,
-    confirmPartitions = false,
+    flags: MetadataFlags = {},
   ): Promise<GetMetadataResponse> {
-    const request = { topics, confirmPartitions };
+    const request = { topics, ...flags };
     const response = await node.unary(AdminService.method.getMetadata, request, timeoutMs, signal);
     node.checkCluster(response);
     const listed = response.nodes.map((listed) => listed.clientEndpoint).filter(Boolean);

@@ -41,6 +41,8 @@ export function kafkaPartition(key: Uint8Array | string, partitionCount: number)
 
 /** @internal What is known about a topic's limits and leaders. */
 export class Route {
+  /** The hash with which a producer places keys while the topic sets none. */
+  defaultKeyHash = KeyHash.QUORUMQ;
   readonly #leaders = new Map<number, Leader>();
 
   /** `name` is the topic's name as the program gave it. */

@@ -192,15 +192,15 @@ final class Batch {
    * Moves the records into one batch for each partition that their keys, groups or dedup ids now
    * select. Records without any, or with an explicit partition, stay in {@code partition}.
    */
-  Map<Integer, Batch> reroute(int partition, ToIntFunction<byte[]> partitioner) {
+  Map<Integer, Batch> reroute(int partition, ToIntFunction<Record> partitioner) {
     Map<Integer, Batch> pieces = new LinkedHashMap<>();
     List<CompletableFuture<SendResult>> all = takeFutures();
     int start = 0;
     for (int index = 0; index < count; index++) {
       int recordSize = recordSizeAt(start);
       int end = start + framedSize(recordSize);
-      byte[] hashed = pinned.get(index) ? null : hashedBytes(end - recordSize, recordSize);
-      int target = hashed == null ? partition : partitioner.applyAsInt(hashed);
+      int body = end - recordSize;
+      int target = pinned.get(index) ? partition : partitioner.applyAsInt(parse(body, recordSize));
       Batch piece = pieces.computeIfAbsent(target, absent -> new Batch(number, createdAt));
       piece.bytes = piece.reserve(recordSize, size);
       System.arraycopy(bytes, start, piece.bytes, piece.size, end - start);
@@ -213,11 +213,9 @@ final class Batch {
     return pieces;
   }
 
-  /** Returns the key of an encoded record, its message group, its dedup id, or null. */
-  private byte[] hashedBytes(int position, int recordSize) {
+  private Record parse(int position, int recordSize) {
     try {
-      Record record = Record.parser().parseFrom(bytes, position, recordSize);
-      return record.hasKey() ? record.getKey().toByteArray() : Partitioner.groupOrDedupId(record);
+      return Record.parser().parseFrom(bytes, position, recordSize);
     } catch (InvalidProtocolBufferException e) {
       throw new UncheckedIOException(e);
     }

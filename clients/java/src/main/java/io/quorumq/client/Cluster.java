@@ -5,6 +5,7 @@ import io.quorumq.v1.AdminServiceGrpc;
 import io.quorumq.v1.Error;
 import io.quorumq.v1.GetMetadataRequest;
 import io.quorumq.v1.GetMetadataResponse;
+import io.quorumq.v1.KeyHash;
 import io.quorumq.v1.Reason;
 import io.quorumq.v1.TopicMetadata;
 import java.time.Duration;
@@ -77,7 +78,7 @@ final class Cluster {
       String topic, boolean confirmPartitions) {
     return metadata(
         GetMetadataRequest.newBuilder().addTopics(topic).setConfirmPartitions(confirmPartitions),
-        response -> response.getTopicsList().stream().map(found -> topicError(topic, found)));
+        response -> topicErrors(topic, response));
   }
 
   private Request<GetMetadataRequest, GetMetadataResponse> metadata(
@@ -87,6 +88,17 @@ final class Cluster {
           learn(response);
           return errors.apply(response);
         });
+  }
+
+  /** Returns the hash that fits the stored keys of a topic that does not set {@code key_hash}. */
+  KeyHash storedKeyHash(String topic) {
+    var request = GetMetadataRequest.newBuilder().addTopics(topic).setChooseKeyHash(true);
+    GetMetadataResponse chosen = metadata(request, found -> topicErrors(topic, found)).await();
+    return chosen.getTopics(0).getKeyHash();
+  }
+
+  private Stream<Error> topicErrors(String name, GetMetadataResponse response) {
+    return response.getTopicsList().stream().map(found -> topicError(name, found));
   }
 
   private Error topicError(String name, TopicMetadata topic) {

@@ -48,13 +48,6 @@ public final class OutgoingRecord {
     return new Builder();
   }
 
-  /** Returns the record with the partition that Kafka's hash gives its key, unless it has one. */
-  OutgoingRecord withKafkaPartition(int partitions) {
-    return key == null || partition != ANY_PARTITION
-        ? this
-        : new OutgoingRecord(key, value, Partitioner.kafkaPartition(key, partitions), extras);
-  }
-
   boolean hasDedupId() {
     return !extras.getDedupId().isEmpty();
   }

@@ -2,6 +2,7 @@ package io.quorumq.client;
 
 import static java.util.Objects.requireNonNull;
 
+import io.quorumq.v1.KeyHash;
 import io.quorumq.v1.MessagingServiceGrpc;
 import io.quorumq.v1.OpenProducerRequest;
 import io.quorumq.v1.OpenProducerResponse;
@@ -31,16 +32,15 @@ public final class RecordProducer implements AutoCloseable {
   private final Sender sender;
   private final long linger;
   private final int batchBytes;
-  private final boolean kafkaKeyHash;
   private final Router router;
   private boolean closing;
 
-  private RecordProducer(Builder options, Topic topic, OpenProducerResponse opened) {
+  private RecordProducer(
+      Builder options, Topic topic, KeyHash keyHash, OpenProducerResponse opened) {
     this.topic = topic;
     resources = options.resources;
     linger = options.linger.toNanos();
     batchBytes = options.batchBytes;
-    kafkaKeyHash = options.kafkaKeyHash;
     buffer = new SendBuffer(options.bufferBytes, options.cluster.loop.workers);
     var settings =
         new Sender.Settings(
@@ -48,7 +48,7 @@ public final class RecordProducer implements AutoCloseable {
             options.batchesInFlight,
             options.deliveryTimeout.toNanos(),
             options.compression);
-    router = new Router(topic, buffer, opened, settings.named());
+    router = new Router(topic, keyHash, buffer, opened, settings.named());
     sender = new Sender(options.cluster, topic, buffer, router, settings);
   }
 
@@ -201,14 +201,12 @@ public final class RecordProducer implements AutoCloseable {
   }
 
   /** Returns the record's future, or null if the buffer is full. */
-  private CompletableFuture<SendResult> append(OutgoingRecord given, int size, boolean force) {
+  private CompletableFuture<SendResult> append(OutgoingRecord record, int size, boolean force) {
     if (sender.stopCause() != null || closing) {
       throw sender.stopCause() == null ? closed() : sender.stopCause().withOutcomeKnown(true);
     }
     int bytesMax = Math.min(batchBytes, topic.metadata().getBatchBytesMax());
     sender.reroute();
-    boolean usesOption = kafkaKeyHash && !router.hasKeyHash();
-    OutgoingRecord record = usesOption ? given.withKafkaPartition(router.partitions()) : given;
     PartitionQueue queue = router.route(record, size, bytesMax, sender::offer);
     Batch batch = queue.open();
     boolean fits = batch != null && batch.fits(record, size, bytesMax);
@@ -299,13 +297,14 @@ public final class RecordProducer implements AutoCloseable {
     public RecordProducer open() {
       Arguments.require(batchBytes <= bufferBytes, "batchBytes must not exceed bufferBytes");
       Topic found = Topic.open(cluster, topic);
+      KeyHash keyHash = kafkaKeyHash ? KeyHash.KEY_HASH_MURMUR2 : found.storedKeyHash();
       OpenProducerRequest.Builder request = OpenProducerRequest.newBuilder().addTopics(topic);
       if (name != null) {
         request.setName(name);
       }
       var opened =
           cluster.request(MessagingServiceGrpc.getOpenProducerMethod(), request.build()).await();
-      RecordProducer producer = new RecordProducer(this, found, opened);
+      RecordProducer producer = new RecordProducer(this, found, keyHash, opened);
       return resources.add(resources.producers, producer, producer::close);
     }
   }

@@ -3,6 +3,7 @@ package io.quorumq.client;
 import io.quorumq.v1.KeyHash;
 import io.quorumq.v1.OpenProducerResponse;
 import io.quorumq.v1.ProducerPartition;
+import io.quorumq.v1.Record;
 import io.quorumq.v1.TopicMetadata;
 import java.util.ArrayList;
 import java.util.Comparator;
@@ -22,6 +23,7 @@ final class Router {
   final List<OptionalLong> lastSequences;
 
   private final Topic topic;
+  private final KeyHash defaultKeyHash;
   private final SendBuffer buffer;
   private final OpenProducerResponse opened;
   private final boolean named;
@@ -31,12 +33,21 @@ final class Router {
   /** Its slot map has chosen the partitions of all batches. */
   private TopicMetadata routing;
 
+  /** The same for keys, which have the default hash if the topic sets none. */
+  private TopicMetadata keyRouting;
+
   private boolean maySwitch;
   private int sticky;
 
   private record Unsent(PartitionQueue queue, Batch batch) {}
 
-  Router(Topic topic, SendBuffer buffer, OpenProducerResponse opened, boolean named) {
+  Router(
+      Topic topic,
+      KeyHash defaultKeyHash,
+      SendBuffer buffer,
+      OpenProducerResponse opened,
+      boolean named) {
+    this.defaultKeyHash = defaultKeyHash;
     this.named = named;
     this.topic = topic;
     this.buffer = buffer;
@@ -58,10 +69,6 @@ final class Router {
 
   int partitions() {
     return queues.size();
-  }
-
-  boolean hasKeyHash() {
-    return routing.getKeyHashValue() != KeyHash.KEY_HASH_UNSPECIFIED_VALUE;
   }
 
   long partitionEpoch() {
@@ -90,7 +97,10 @@ final class Router {
       if (key == null) {
         return stickyQueue(record, size, bytesMax, offer);
       }
-      partition = Partitioner.partition(key, routing);
+      if (record.key != null && record.value == null) {
+        checkTombstone();
+      }
+      partition = Partitioner.partition(key, record.key != null ? keyRouting : routing);
     } else if (partition >= queues.size()) {
       topic.refresh(); // It may have been added.
       throw topic.notFound(partition);
@@ -109,8 +119,8 @@ final class Router {
     // Queues expire their batches from the front. A stable sort keeps the order of each key.
     unsent.sort(Comparator.comparingLong(one -> one.batch().number));
     for (Unsent one : unsent) {
-      Map<Integer, Batch> pieces =
-          one.batch().reroute(one.queue().partition, key -> Partitioner.partition(key, routing));
+      int former = one.queue().partition;
+      Map<Integer, Batch> pieces = one.batch().reroute(former, each -> partitionOf(each, former));
       buffer.replace(one.batch(), pieces.values());
       pieces.forEach((partition, piece) -> {
         PartitionQueue target = queue(partition, !one.queue().hasIdentity());
@@ -120,9 +130,30 @@ final class Router {
     }
   }
 
+  private int partitionOf(Record record, int former) {
+    if (record.hasKey()) {
+      return Partitioner.partition(record.getKey().toByteArray(), keyRouting);
+    }
+    byte[] hashed = Partitioner.groupOrDedupId(record);
+    return hashed == null ? former : Partitioner.partition(hashed, routing);
+  }
+
+  private void checkTombstone() {
+    if (defaultKeyHash == KeyHash.KEY_HASH_UNKNOWN && !topic.hasKeyHash()) {
+      topic.refresh(); // It may have been set.
+      throw Errors.rejected(
+          "BAD_REQUEST",
+          "a tombstone could miss its key, because the stored keys of topic "
+              + topic.name
+              + " do not tell their hash; set the topic's key_hash, or name the partition");
+    }
+  }
+
   /** Sequences begin at 0 in partitions that were added after the producer was opened. */
   private void adoptPartitions() {
     routing = topic.metadata();
+    boolean hasKeyHash = routing.getKeyHash() != KeyHash.KEY_HASH_UNSPECIFIED;
+    keyRouting = hasKeyHash ? routing : routing.toBuilder().setKeyHash(defaultKeyHash).build();
     maySwitch = !named;
     for (int partition = queues.size(); partition < routing.getPartitionCount(); partition++) {
       long last = partition < lastSequences.size() ? lastSequences.get(partition).orElse(-1) : -1;

@@ -1,6 +1,7 @@
 package io.quorumq.client;
 
 import io.quorumq.v1.GetMetadataResponse;
+import io.quorumq.v1.KeyHash;
 import io.quorumq.v1.Leader;
 import io.quorumq.v1.PartitionMetadata;
 import io.quorumq.v1.TopicMetadata;
@@ -51,6 +52,17 @@ final class Topic {
 
   int partitions() {
     return metadata.getPartitionCount();
+  }
+
+  boolean hasKeyHash() {
+    return metadata.getKeyHash() != KeyHash.KEY_HASH_UNSPECIFIED;
+  }
+
+  /** Asks which hash fits the stored keys, unless the topic leaves no choice. */
+  KeyHash storedKeyHash() {
+    return hasKeyHash() || partitions() == 1
+        ? KeyHash.KEY_HASH_QUORUMQ
+        : cluster.storedKeyHash(name);
   }
 
   int recordBytesMax() {

@@ -121,9 +121,8 @@ class RecordsTest {
         JsonParser.parseString(json).getAsJsonObject().getAsJsonArray("kafka_vectors")) {
       JsonObject vector = element.getAsJsonObject();
       byte[] key = HexFormat.of().parseHex(vector.get("key_hex").getAsString());
-      OutgoingRecord record =
-          OutgoingRecord.of(key, null).withKafkaPartition(vector.get("partitions").getAsInt());
-      assertEquals(vector.get("partition").getAsInt(), record.partition);
+      int partition = Partitioner.kafkaPartition(key, vector.get("partitions").getAsInt());
+      assertEquals(vector.get("partition").getAsInt(), partition);
     }
     for (JsonElement element : vectors) {
       JsonObject vector = element.getAsJsonObject();
