@@ -86,7 +86,7 @@ async def test_flush_reports_only_the_failures_that_nobody_awaited(project, clus
 
 async def test_a_generator_is_refused_as_a_handler_and_its_record_stays(project, cluster, observer):
     script = """
-        await client.send("jobs", { value: "job" });
+        await (await client.producer("jobs")).sendAndWait({ value: "job" });
         async function* generator() {}
         for (const handler of [function* () {}, generator, async () => generator()]) {
             const consumer = await client.consumer("jobs", "workers");
