@@ -116,7 +116,14 @@ class Accumulator:
             self.queues.append(self._opened.queue(self._route, partition))
             self._delivery.add_queue(self.queues[partition])
 
-    def check_options(self, options: RecordOptions) -> None:
+    def check(self, options: RecordOptions | None, *, is_hashed_tombstone: bool) -> None:
+        """Raises QuorumqError for a record that the topic cannot take."""
+        if options is not None:
+            self._check_options(options)
+        if is_hashed_tombstone:
+            self._check_tombstone()
+
+    def _check_options(self, options: RecordOptions) -> None:
         """Raises FeatureNotEnabled: nodes would refuse the whole batch."""
         route = self._route
         is_scheduled = any(options[1:-1])  # all but the subject and the protocol data
@@ -127,7 +134,7 @@ class Accumulator:
                 f" and times to live need {SCHEDULING_LEVEL}"
             )
 
-    def check_tombstone(self) -> None:
+    def _check_tombstone(self) -> None:
         """Raises InvalidRequest if a tombstone could miss the partition that holds its key."""
         route = self._route
         if (route.key_hash or self._default_key_hash) == KEY_HASH_UNKNOWN:

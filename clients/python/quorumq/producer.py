@@ -560,10 +560,8 @@ class Producer:
         except TypeError, AttributeError:
             check_record_types(timestamp_ms, dedup_id, options)
             raise
-        if options is not None:
-            to.check_options(options)
-        if value is None and key is not None and partition is None:
-            to.check_tombstone()
+        is_tombstone = value is None and key is not None
+        to.check(options, is_hashed_tombstone=is_tombstone and partition is None)
         framed = framed_record(record.SerializeToString())
         is_sticky = False
         if headers and key is None and partition is None and GROUP_HEADER_BYTES in framed:
