@@ -408,8 +408,7 @@ class Group:
         Returns the messages that may be sent immediately, whether this group needs an fsync of the
         batch, and the checkpoint to fetch, if any.
         """
-        if self._notified_leader_term and self.core.role is not Role.LEADER:
-            self._notify_leadership()
+        self.notice_lost_leadership()
         if self._proposals.unmerged:
             self._proposals.append_merged()
         if not self.core.has_output:
@@ -443,6 +442,11 @@ class Group:
             else:
                 messages = messages + ready.after_sync
         return messages, must_sync, ready.install
+
+    def notice_lost_leadership(self) -> None:
+        """Tells the machine if this replica has stepped down, so that its clients can move on."""
+        if self._notified_leader_term and self.core.role is not Role.LEADER:
+            self._notify_leadership()
 
     def take_appends(self) -> list[Message]:
         """Returns the messages for new proposals. A later `collect` writes their entries."""

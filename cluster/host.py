@@ -507,6 +507,8 @@ class Host:
             self._pending_groups[group.group_id] = group
         elif self._flushing:
             self._uncollected[group.group_id] = group
+            if core.leadership is None:
+                group.notice_lost_leadership()  # The flush may never end.
         return applied
 
     def _write_open_batch(self) -> None:
