@@ -31,6 +31,7 @@ EXTRAS = {
         for name in ("driver", "link", "replies", "stream", "watch")
     },
     "quorumq.otel": "opentelemetry",
+    "quorumq.pydantic_values": "pydantic",
     "quorumq.testing.fixtures": "pytest",
 }
 

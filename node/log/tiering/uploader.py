@@ -29,6 +29,7 @@ from cluster.api import (
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
 from cluster.tasks import TaskGroup
 from node.base.background.timing import RETRY_S, SLOW_RETRY_S, poll_until, retry
+from node.base.records.ingest import BatchRefused
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.log.tiering.agreement import StoreAgreement
@@ -140,7 +141,7 @@ class Uploader:
                 await self._prepare(led)
             await self.ownership.require_recent()
             await self._upload_backlog(led, transfer)
-        except (StoreFailed, ControllerUnavailable) as error:
+        except (StoreFailed, ControllerUnavailable, BatchRefused) as error:
             return str(error)
         except NotOwner:
             return _HARMLESS

@@ -21,6 +21,10 @@ class Elections:
     def __init__(self, *leaderships: Leadership) -> None:
         self.left = list(leaderships)
         self.catalog = Catalog()
+        self.disk = self
+
+    def allowing_for_writes(self, timeout_s: float, _writes: int) -> float:
+        return timeout_s
 
     async def hold(
         self, group_id: int, deadline: Deadline, *, not_this: Leadership | None = None

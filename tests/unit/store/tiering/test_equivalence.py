@@ -1,12 +1,17 @@
 """Tests that a tiered partition answers like one that keeps everything, whatever happens to it."""
 
+from functools import partial
 from itertools import islice
 from random import Random
 
 import pytest
 
+from node.base.records.batches import batch_of
+from node.base.records.sparse import erased
 from node.partition import commands as c
 from node.partition.cleanup.compacted import CHUNK_OFFSETS
+from node.store.replica.erasure import Erasure
+from quorumq.v1.records_pb2 import Record
 from tests.tiers import tiered
 from tests.unit.store.tiering.replicas import Replica, fetched, play
 
@@ -35,6 +40,9 @@ class Twins:
             self.tiered.pass_time(self.random.choice((0, 1, 50)))
             size = self.random.choice((20, 100, 100, 1_500))
             command = self.tiered.batch(size, self.random.randint(1, 4))
+            value = command.batch[: size // command.record_count]
+            records = (Record(key=b"%d" % n, value=value) for n in range(command.record_count))
+            command.batch = batch_of([record.SerializeToString() for record in records])
             command.created_count = command.record_count
             command.created_min_ms = command.created_max_ms = self.random.randint(1, 1_000)
             self.write(command)
@@ -115,6 +123,16 @@ class Twins:
         assert (store.appended_at_ms(offset) or 0) <= (plain.appended_at_ms(offset) or 0)
 
 
+async def live_batches(replica):
+    """An upload lacks the records that were removed before it, which a local batch still has."""
+    erasure = Erasure.of(replica.machine)
+    found = {}
+    for offset, batch in (await replica.bodies()).items():
+        row = await fetched(partial(replica.store.index.find, offset))
+        found[offset] = erased(batch, row.record_count, erasure.bits(row))
+    return found
+
+
 @pytest.mark.parametrize("seed", tiered(range(60), quick=0, longer=1))
 def test_every_read_is_what_it_would_be_without_tiering(seed):
     async def scenario(replica):
@@ -126,7 +144,7 @@ def test_every_read_is_what_it_would_be_without_tiering(seed):
             random.choice(steps)()
             await twins.compare()
             if number % 30 == 29:
-                assert await twins.tiered.bodies() == await twins.plain.bodies()
+                assert await live_batches(twins.tiered) == await live_batches(twins.plain)
         assert twins.tiered.machine.remote.end_offset
 
     play(scenario, seed, cache_bytes=4_000)

@@ -68,7 +68,7 @@ def test_only_a_segment_that_continues_the_boundary_is_accepted():
         replies = [replica.write(one) for one in (second, first, rival, first, second)]
         assert [isinstance(one, c.Offloaded) for one in replies] == [0, 1, 0, 0, 1]
         overtaken = replica.upload()
-        replica.write(c.Trim(replica.store.stamp(), overtaken.segment.next_offset + 1))
+        replica.write(c.Trim(replica.store.stamp(), overtaken.segment.next_offset + 2))
         assert replica.write(overtaken).reason == c.Reason.OPERATION_CONFLICT
         replica.offload()
         old = PartitionMachine(features.MIRRORS)
