@@ -65,7 +65,11 @@ class Capture:
     release_remote: Callable[[], object] | None = None  # ends the hold on offloaded records
 
     async def take_snapshots(
-        self, cluster: Cluster, local: LocalReplica, describe: Callable[[EngineSnapshot], None]
+        self,
+        cluster: Cluster,
+        holds: SettlementHolds,
+        local: LocalReplica,
+        describe: Callable[[EngineSnapshot], None],
     ) -> bool:
         """Writes a checkpoint, and returns False if that was interrupted.
 
@@ -85,7 +89,8 @@ class Capture:
                 self.records = cluster.platform.engine.snapshot()
                 describe(self.records)
 
-        await local.group.read_index()
+        # `read_index` also waits for the deferred acknowledgements, which a hold keeps back.
+        await (group.confirm_read() if holds.is_active else local.group.read_index())
         await cluster.checkpoint(group, freeze)
         if local.group.failure is not None or group.checkpoint_index != frozen_index:
             return False
@@ -202,7 +207,7 @@ class Captures:
             capture.summary.settlement_holds.extend(self._holds.tokens_covering(local))
 
         try:
-            if not await capture.take_snapshots(self._cluster, local, describe):
+            if not await capture.take_snapshots(self._cluster, self._holds, local, describe):
                 raise capture_lost()
             await self._list_pieces(local, capture)
         except CorruptRow:

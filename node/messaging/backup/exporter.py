@@ -18,7 +18,7 @@ from dataclasses import dataclass, field, replace
 from math import inf
 from typing import Any
 
-from cluster.api import Cluster
+from cluster.api import Cluster, NotLeader
 from cluster.interfaces import CorruptEntry, CorruptRow, EngineSnapshot
 from cluster.tasks import TaskGroup
 from node.base.records.compression import decompressed_bytes
@@ -301,7 +301,9 @@ class BackupExporter:
 
     async def _inspect_letters(self, local: LocalReplica) -> pb.InspectPartitionResponse:
         """Returns the values by which a backup notices new records, letters and transactions."""
-        await local.group.read_index()
+        await local.raft.confirm_read()  # It must not wait for acknowledgements that are held.
+        if local.group.failure is not None:
+            raise NotLeader("the partition was unloaded meanwhile")
         machine = local.store.machine
         version = machine.machine_version
         numbers_letters = not any(

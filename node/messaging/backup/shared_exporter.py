@@ -121,7 +121,7 @@ class SharedExporter:
         self, host: LocalReplica, request: pb.ListTransfersRequest
     ) -> pb.ListTransfersResponse:
         """Lists the instances that have recently received records or ended transactions."""
-        await host.group.read_index()
+        await host.raft.confirm_read()  # It must not wait for acknowledgements that are held.
         store = shared_store_of(host)
         recent = store.transfers
         index = host.group.applied_index
@@ -147,7 +147,7 @@ class SharedExporter:
             response.settlement_holds.extend(self._holds.tokens_covering(host))
 
         with closing(Capture()) as capture:
-            if not await capture.take_snapshots(self._cluster, host, describe):
+            if not await capture.take_snapshots(self._cluster, self._holds, host, describe):
                 raise LeaderNotReady("the checkpoint was interrupted")
             assert capture.checkpoint is not None
             assert capture.records is not None

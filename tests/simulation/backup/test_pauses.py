@@ -9,7 +9,7 @@ from node.cli.backup.calls import BackupCalls
 from node.cli.backup.commit_hold import HELD_S_MAX, CommitHold
 from node.cli.backup.settlement_hold import settlements_held
 from tests.integration.backups import produce, pull, values
-from tests.simulation.backup.harness import drain, with_backups
+from tests.simulation.backup.harness import BackupScene, drain, with_backups
 from tests.simulation.matrix import transactors
 from tests.simulation.matrix.clients import with_every_client
 from tests.simulation.pauses.harness import connect, running
@@ -96,6 +96,8 @@ def test_no_acknowledgement_passes_a_hold_and_none_fails(protocol, monkeypatch):
             acknowledging = asyncio.create_task(consumer.acknowledge([first.handle]))
             async with asyncio.timeout(0.5):
                 await producer.publish([b"2"])
+            async with asyncio.timeout(1):  # Its reads must not wait for the acknowledgement.
+                await BackupScene(cluster, client).create()
             await asyncio.sleep(LONG_S)
             assert acknowledged_records(cluster) == 0
         await acknowledging
