@@ -2,7 +2,7 @@
 
 import asyncio
 import os
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, suppress
 
 import pytest
 
@@ -13,7 +13,8 @@ from node.local_cluster import LocalCluster
 from node.store.storage import keys
 from node.store.storage.folder import DataFolder, FolderLimits
 from quorumq import connect
-from quorumq.errors import Corrupt
+from quorumq.errors import Corrupt, QuorumqError
+from tests.integration.command import quorumq
 from tests.integration.disks import hang_while_present, small_disk
 from tests.integration.watching import in_sync
 from tests.operations.alerts.harness import SOON_DEAD, WITHIN_S, run, scenario, watched
@@ -56,6 +57,40 @@ async def test_a_full_disk_gets_room(tmp_path):
             await alerts.until_firing("DiskFull")
             await run(cluster, "topic purge orders --yes")
             (disk / "unrelated").unlink()
+            await alerts.until_quiet()
+
+
+@scenario(fires=["PublishersStopped"], follows=["operations.md#a-backlog-that-nobody-consumes"])
+async def test_a_backlog_without_consumers_is_stopped_and_purged(tmp_path):
+    with small_disk(tmp_path / "disk", megabytes=256) as disk:
+        cluster = LocalCluster(1, base_dir=disk, settings={"disk_free_bytes_min": "128MiB"})
+        async with watched(cluster) as alerts, connect(cluster.servers) as client:
+            with suppress(QuorumqError):
+                for _ in range(1_000):
+                    await client.send("jobs", os.urandom(250_000), timeout_ms=5_000)
+            await alerts.until_firing("PublishersStopped", topic="default/jobs")
+            await client.send("orders", b"unrelated")
+            await run(cluster, "queue purge jobs --yes")
+            await alerts.until_quiet()
+            await client.send("jobs", b"again")
+
+
+@scenario(follows=["operations.md#equally-slow-disks"])
+async def test_a_slow_disk_is_reported_until_it_recovers(tmp_path):
+    async def until_reported(expected):
+        async with asyncio.timeout(WITHIN_S):
+            while ("disk is slow" in (await quorumq(cluster, "cluster", "health")).err) != expected:
+                await client.send("orders", b"meanwhile")
+
+    mount = tmp_path / "disk"
+    mount.mkdir()
+    with closing(FaultyDisk(mount, contents=tmp_path, builds=FOLDER)) as disk:
+        cluster = LocalCluster(1, settings={"data_dir": mount})
+        async with watched(cluster) as alerts, connect(cluster.servers) as client:
+            disk.delay(ms=400)
+            await until_reported(True)
+            disk.delay(ms=0)
+            await until_reported(False)
             await alerts.until_quiet()
 
 
