@@ -94,7 +94,7 @@ async def test_a_refusal_by_one_queue_fails_a_message_and_names_the_queue(client
     sender = await protocol.connect(clients)
     with pytest.raises(Failed, match=sender.refusal_of("narrow")):
         await sender.send(LARGE, **sender.address_of_both("wide", "narrow"))
-    assert await counts(clients, "wide", "narrow") == [1, 0]
+    assert await counts(clients, "wide", "narrow") == [0, 0]
 
 
 @in_every_protocol
