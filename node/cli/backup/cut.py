@@ -265,13 +265,13 @@ class ConsistentCut:
                     await self._capture_changes(outdated, hold)
         except FeatureNotEnabled:
             self.warnings = [_UPGRADING]
-            await self._capture_changes(outdated, SettlementHold(frozenset()))
+            await self._capture_changes(outdated, hold=None)
             return True
         self._failed_settlement_holds += not hold.is_intact
         return hold.is_intact
 
     async def _capture_changes(
-        self, outdated: dict[PartitionId, Topic], hold: SettlementHold
+        self, outdated: dict[PartitionId, Topic], hold: SettlementHold | None
     ) -> None:
         topics = await self._read_topics()  # A result may have gone to a new topic.
         if await self.small.copy_changed("copying changes", hold):
