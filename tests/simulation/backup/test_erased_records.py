@@ -9,7 +9,7 @@ from node.store.replica.fetching import Fetcher
 from node.v1 import backup_pb2 as pb
 from quorumq.v1 import mirrors_pb2
 from tests.integration.backups import produce, values
-from tests.simulation.backup.harness import drain, is_capture, once, with_backups
+from tests.simulation.backup.harness import drain, once, with_backups
 from tests.simulation.mirrors.harness import two_sites
 from tests.simulation.redis.harness import RedisCluster
 from tests.simulation.tiering.history import leader_of, offload
@@ -89,14 +89,12 @@ async def test_a_backup_keeps_the_records_that_its_state_has(scene):
 @with_streams
 async def test_a_stream_with_gaps_is_read_only_once_although_it_is_captured_again(scene):
     async def write_and_count(request):
-        if is_capture(request) and not request.holds_letters:
-            captures.append(request)
-        elif captures and not is_written:
-            is_written.append(await scene.client.send("t", b"later"))
+        await write(request)
         if is_read(request):
             offsets.append(request.first_offset)
 
-    captures, is_written, offsets = [], [], []
+    write = once(is_read, lambda: scene.client.send("t", b"later"))
+    offsets = []
     await fill(scene.client)
     await erase(scene.cluster)
     await scene.create(write_and_count)
