@@ -10,7 +10,7 @@ from typing import Final
 
 # The oldest and the newest version that this software can apply.
 MACHINE_VERSION_MIN: Final = 1
-MACHINE_VERSION: Final = 30
+MACHINE_VERSION: Final = 31
 
 # The oldest version that this software serves, and the release that introduced it. Older data is
 # raised to it first. Rolling upgrades and mirrors work only from this version on.
@@ -135,3 +135,5 @@ KEPT_COPIES: Final = 30  # No limit deletes a copy that a mirror of another brok
 COUNTED_ENTRIES: Final = 30  # A Redis trim does not count the records that a redrive has hidden.
 BATCH_IDS: Final = 30  # The catalog applies a batch that has an id only once.
 CLOSED_TOPICS: Final = 30  # No record enters a queue between the check of `if_empty` and its end.
+
+PROMOTION_REWINDS: Final = 31  # A forced promotion can undo recent acknowledgements.
