@@ -137,3 +137,5 @@ BATCH_IDS: Final = 30  # The catalog applies a batch that has an id only once.
 CLOSED_TOPICS: Final = 30  # No record enters a queue between the check of `if_empty` and its end.
 
 PROMOTION_REWINDS: Final = 31  # A forced promotion can undo recent acknowledgements.
+SCATTERED_REMOVALS: Final = 31  # Any number of records can leave from the middle of a queue.
+REFUSED_TRANSFERS: Final = 31  # A partition without disk space can refuse a redrive's records.

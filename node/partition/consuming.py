@@ -188,6 +188,15 @@ def _remove_letters(
         )
 
 
+def refuse_transfer(machine: Partition, command: c.RefuseTransfer) -> c.Noted:
+    machine.origins.refuse(
+        c.DeadLetterOrigin(
+            command.topic_id, command.partition, command.subscription_id, command.number
+        )
+    )
+    return c.Noted()
+
+
 def _settle_departed(
     machine: Partition, queues: Iterable[Queue], base_offset: int, bits: int, cause: Cause
 ) -> None:
@@ -203,16 +212,18 @@ def cancel(machine: Partition, command: c.CancelRecords) -> c.Reply:
     queue = machine.queues.get(command.subscription_id)
     if queue is None:
         return _UNKNOWN_QUEUE
-    room = c.CANCELLED_MAX - len(queue.cancelled)
-    if len(command.offsets) > room:
+    is_limited = machine.machine_version < features.SCATTERED_REMOVALS
+    if is_limited and len(queue.cancelled) + len(command.offsets) > c.OLD_CANCELLED_MAX:
         return c.CommandRefused(
             c.Reason.QUOTA,
             f"{len(queue.cancelled)} records are cancelled before their turn came, of"
-            f" {c.CANCELLED_MAX} that can be",
-            limit=("cancelled_records_per_queue", c.CANCELLED_MAX),
+            f" {c.OLD_CANCELLED_MAX} that can be until all nodes are upgraded",
+            limit=("cancelled_records_per_queue", c.OLD_CANCELLED_MAX),
         )
     removal = removals.QueueRemoval(machine, queue)
     outcomes = withdrawals.cancel(queue, command.offsets, next_offset=machine.stable_offset)
+    if not is_limited:
+        queue.skip_cancelled()
     results = zip(command.offsets, outcomes, strict=True)
     cancelled_ranges = (
         (offset, offset + 1) for offset, outcome in results if outcome == SettlementOutcome.SETTLED

@@ -33,6 +33,8 @@ MEMORY_ORIGIN_MS = 3_600_000  # A node repeats letters from memory for a few min
 #   (_BEFORE_RESTORE, 0, "")               the partition's end when it was restored
 _BEFORE_UPGRADE = "before routed letters"
 _BEFORE_RESTORE = "before the restore"
+# With this before an origin's topic id, `last` is the first number of its latest refused batch.
+_REFUSED = "refused "
 
 _Key = tuple[str, int, str]  # topic id, partition, subscription id
 _UPGRADE_END_KEY = (_BEFORE_UPGRADE, 0, "")
@@ -97,6 +99,16 @@ class DeadLetterOrigins(BucketTable[_Key, StoredNumbers]):
             if not expires_at_ms:  # The origin is new.
                 self._drop_expired(log_time_ms)
         self._set(_key(origin), row)
+
+    def refuse(self, origin: DeadLetterOrigin) -> None:
+        """Has `check` reject the batch from now on, and `is_refused` tell it from a stored one.
+        It does nothing if the batch is stored."""
+        if self.check(origin) is None:
+            self._set(_key(origin), StoredNumbers(origin.number))
+            self._set(_refusal_key(origin), StoredNumbers(origin.number))
+
+    def is_refused(self, origin: DeadLetterOrigin) -> bool:
+        return self._get(_refusal_key(origin)).last == origin.number
 
     def _drop_expired(self, log_time_ms: int) -> None:
         rows = self._change(subscription_bucket(""))
@@ -173,6 +185,10 @@ class DeadLetterOrigins(BucketTable[_Key, StoredNumbers]):
 
 def _key(origin: DeadLetterOrigin) -> _Key:
     return origin.topic_id, origin.partition, origin.subscription_id
+
+
+def _refusal_key(origin: DeadLetterOrigin) -> _Key:
+    return _REFUSED + origin.topic_id, origin.partition, origin.subscription_id
 
 
 def _encode(rows: dict[_Key, StoredNumbers]) -> bytes:

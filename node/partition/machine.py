@@ -119,6 +119,8 @@ class PartitionMachine(Partition):
                 reply = consuming.cancel(self, command)
             case c.Redrive() | c.EndRedrive():
                 reply = consuming.redrive(self, command)
+            case c.RefuseTransfer():
+                reply = consuming.refuse_transfer(self, command)
             case c.Trim():
                 return trimming.trim(self, command)
             case c.Compact() | c.EndCompaction():

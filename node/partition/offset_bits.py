@@ -99,14 +99,43 @@ def _low_ones(bits: int) -> int:
     return lowest_clear_bit.bit_length() - 1
 
 
-class SettledOffsets:
-    """Contains all offsets below `floor` and some above it, in one integer per 4,096 offsets.
-    Records after one that is never settled therefore cost at most one bit each."""
+class _OffsetBlocks:
+    """Stores a set of offsets as one integer per 4,096 offsets, and writes it to checkpoints."""
 
-    def __init__(self, floor: int = 0) -> None:
-        self.floor = floor
+    def __init__(self) -> None:
         self._blocks: dict[int, int] = {}  # bits by offset // BLOCK_OFFSETS; none is empty
         self._dirty: dict[int, None] = {}  # the segments changed since the last checkpoint
+
+    def mark_all_changed(self) -> None:
+        self._dirty.update((number // _SEGMENT_BLOCKS, None) for number in self._blocks)
+
+    def freeze(self, prefix: bytes) -> list[FrozenSegment]:
+        """Returns the changed segments, named after `prefix`."""
+        frozen: list[FrozenSegment] = []
+        for segment in self._dirty:
+            first = segment * _SEGMENT_BLOCKS
+            blocks = [self._blocks.get(first + at, 0) for at in range(_SEGMENT_BLOCKS)]
+            frozen.append(
+                (prefix + b"%016x" % segment, partial(_encode, blocks) if any(blocks) else None)
+            )
+        self._dirty = {}
+        return frozen
+
+    def restore(self, name: bytes, segment: int, data: bytes) -> None:
+        """Loads one segment."""
+        reader = SegmentReader(name, data)
+        for number, size in reader.rows(_BLOCK_HEAD):
+            block = int.from_bytes(reader.take(size), "little") if size else _FULL
+            self._blocks[segment * _SEGMENT_BLOCKS + number] = block
+
+
+class SettledOffsets(_OffsetBlocks):
+    """Contains all offsets below `floor` and some above it. Records after one that is never
+    settled cost at most one bit each. The owner stores the floor, and restores it first."""
+
+    def __init__(self, floor: int = 0) -> None:
+        super().__init__()
+        self.floor = floor
 
     def add(self, base: int, bits: int) -> None:
         """Settles the offsets. Those below the floor are ignored."""
@@ -232,29 +261,69 @@ class SettledOffsets:
         del self._blocks[number]
         self._dirty[number // _SEGMENT_BLOCKS] = None
 
-    # --- checkpoints -----------------------------------------------------------------------------
 
-    def mark_all_changed(self) -> None:
-        self._dirty.update((number // _SEGMENT_BLOCKS, None) for number in self._blocks)
+class CancelledOffsets(_OffsetBlocks):
+    """Contains the records that have left a queue before its cursor has reached them."""
 
-    def freeze(self, prefix: bytes) -> list[FrozenSegment]:
-        """Returns the changed segments, named after `prefix`. The caller stores the floor."""
-        frozen: list[FrozenSegment] = []
-        for segment in self._dirty:
-            first = segment * _SEGMENT_BLOCKS
-            blocks = [self._blocks.get(first + at, 0) for at in range(_SEGMENT_BLOCKS)]
-            frozen.append(
-                (prefix + b"%016x" % segment, partial(_encode, blocks) if any(blocks) else None)
-            )
-        self._dirty = {}
-        return frozen
+    def __init__(self) -> None:
+        super().__init__()
+        self.records = 0  # Each delivery reads it, which saves the call of `len`.
+
+    def __len__(self) -> int:
+        return self.records
+
+    def __contains__(self, offset: int) -> bool:
+        number, shift = divmod(offset, BLOCK_OFFSETS)
+        return bool((self._blocks.get(number, 0) >> shift) & 1)
+
+    def __iter__(self) -> Iterator[int]:
+        for number in sorted(self._blocks):
+            yield from offsets_of(number * BLOCK_OFFSETS, self._blocks[number])
+
+    def bits(self, base: int, count: int) -> int:
+        """Returns which of `count` offsets from `base` on are cancelled."""
+        first_block, shift = divmod(base, BLOCK_OFFSETS)
+        found = 0
+        for number, bits in by_block(base, base + count):
+            found |= (self._blocks.get(number, 0) & bits) << (number - first_block) * BLOCK_OFFSETS
+        return found >> shift
+
+    def count_in_a_row(self, base: int) -> int:
+        """Returns how many consecutive offsets from `base` on are cancelled, up to a limit."""
+        return _low_ones(self.bits(base, _SEGMENT_BLOCKS * BLOCK_OFFSETS)) if base in self else 0
+
+    def add(self, offset: int) -> None:
+        number, shift = divmod(offset, BLOCK_OFFSETS)
+        self._put(number, self._blocks.get(number, 0) | 1 << shift)
+
+    def remove(self, first: int, end: int) -> int:
+        """Removes first <= offset < end, and returns how many of them were cancelled."""
+        before = self.records
+        overlapped = range(first // BLOCK_OFFSETS, (end - 1) // BLOCK_OFFSETS + 1)
+        # Either collection may be large, so iterate over the smaller one.
+        numbers = overlapped if len(overlapped) < len(self._blocks) else list(self._blocks)
+        for number in numbers:
+            if number in overlapped and number in self._blocks:
+                base = number * BLOCK_OFFSETS
+                low = max(first - base, 0)
+                high = min(end - base, BLOCK_OFFSETS)
+                self._put(number, self._blocks[number] & ~range_bits(low, high - low))
+        return before - self.records
+
+    def clear(self) -> None:
+        self.mark_all_changed()
+        self._blocks.clear()
+        self.records = 0
+
+    def _put(self, number: int, block: int) -> None:
+        self.records += block.bit_count() - self._blocks.pop(number, 0).bit_count()
+        if block:
+            self._blocks[number] = block
+        self._dirty[number // _SEGMENT_BLOCKS] = None
 
     def restore(self, name: bytes, segment: int, data: bytes) -> None:
-        """Loads one segment. The floor must be restored first."""
-        reader = SegmentReader(name, data)
-        for number, size in reader.rows(_BLOCK_HEAD):
-            block = int.from_bytes(reader.take(size), "little") if size else _FULL
-            self._blocks[segment * _SEGMENT_BLOCKS + number] = block
+        super().restore(name, segment, data)
+        self.records = sum(map(int.bit_count, self._blocks.values()))
 
 
 def by_block(first: int, end: int) -> Iterator[tuple[int, int]]:

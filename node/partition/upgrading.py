@@ -23,6 +23,9 @@ def set_machine_version(machine: Partition, version: int) -> c.MachineVersionSet
     machine.origins.upgrade(machine.machine_version, version, machine.queues, machine.next_offset)
     if machine.machine_version < features.UNDONE_ENTRIES <= version:
         forget_earlier_aborts(machine)
+    if machine.machine_version < features.SCATTERED_REMOVALS <= version:
+        for queue in machine.queues:
+            queue.has_changed |= bool(queue.cancelled)  # They get another stored form.
     begins_accounts = machine.machine_version < features.ACCOUNTS <= version
     machine.machine_version = max(machine.machine_version, version)
     if begins_accounts:

@@ -30,7 +30,6 @@ QUEUE_LIMITS = {
     "sessions_per_queue_max": commands.SESSIONS_MAX,
     "pull_sessions_per_queue_max": commands.PULL_SESSIONS_MAX,
     "dead_letters_per_queue_max": commands.DEAD_LETTERS_MAX,
-    "cancelled_records_per_queue_max": commands.CANCELLED_MAX,
     "window_records_max": WINDOW_RECORDS_MAX,
     "records_per_pull_max": PULLED_RECORDS_MAX,
     "settle_inflight_max": SETTLES_MAX,

@@ -80,11 +80,18 @@ def cancel_matches(
 
     async def cancel(client: Client) -> list[pb.CancelResult]:
         results: list[pb.CancelResult] = []
-        for some in slices(matches, _CANCELS_MAX):
-            del request.records[:]
-            for match in some:
-                request.records.add(partition=match.partition, offset=match.offset)
-            results += (await client.admin._call(methods.CANCEL_RECORDS, request)).results
+        try:
+            for some in slices(matches, _CANCELS_MAX):
+                del request.records[:]
+                for match in some:
+                    request.records.add(partition=match.partition, offset=match.offset)
+                results += (await client.admin._call(methods.CANCEL_RECORDS, request)).results
+        finally:
+            if 0 < len(results) < len(matches):
+                failures.warn(
+                    f"at least {len(results):,} of the {len(matches):,} matches have left the"
+                    " queue; repeat the command to cancel the others"
+                )
         await warn_of_holders(client, topic)
         return results
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from node.delivery.dead_letters.targets import named_subscriptions
 from node.partition.imports import RESTORED_QUEUE_NUMBER_MIN
 from node.partition.machine import PartitionMachine
-from node.partition.offset_bits import bits_at, range_bits
+from node.partition.offset_bits import range_bits
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import within
 from node.store.metadata.catalog import TopicCatalog
@@ -150,7 +150,7 @@ def _unsettled(queue: Queue, first: int, count: int) -> int:
     is itself passing on as dead letters."""
     bits = queue.settled.unsettled(first, range_bits(0, count))
     if bits and queue.cancelled:
-        bits &= ~_cancelled(queue, first, count)
+        bits &= ~queue.cancelled.bits(first, count)
     if not bits:
         return 0
     for row in queue.dead_letters.values():
@@ -158,13 +158,3 @@ def _unsettled(queue: Queue, first: int, count: int) -> int:
             shift = row.base_offset - first  # A row's bits count from its own base offset.
             bits &= ~(leaving << shift if shift >= 0 else leaving >> -shift)
     return bits
-
-
-def _cancelled(queue: Queue, first: int, count: int) -> int:
-    """Returns the bits of the cancelled records. It iterates over the smaller of the two sets."""
-    offsets = range(first, first + count)
-    candidates = queue.cancelled if len(queue.cancelled) < count else offsets
-    letter_indexes = [
-        offset - first for offset in candidates if offset in offsets and offset in queue.cancelled
-    ]
-    return bits_at(letter_indexes, count)

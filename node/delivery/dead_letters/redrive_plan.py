@@ -47,6 +47,7 @@ class StepPlan:
         self.replacement = b""  # as in Redrive
         self.stuck_records = 0
         self.stuck: RequestRefused | None = None  # the first reason
+        self.lacks_disk_space = False  # at some destination
         self._wanted = wanted
         self._filter = search_filter(wanted.filter) if wanted.filter else None
         self._destinations = destinations
@@ -78,6 +79,7 @@ class StepPlan:
         """Counts records that stay where they are."""
         self.stuck_records += count
         self.stuck = self.stuck or refused
+        self.lacks_disk_space |= refused.reason == "DISK_FULL"
 
     def _replace(self, record: records_pb2.Record) -> RequestRefused | None:
         """Gives the record the request's body, if it has one, or returns why that does not fit."""

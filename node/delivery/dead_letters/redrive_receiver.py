@@ -3,10 +3,15 @@
 The records are *addressed* to one subscription, so the topic's other subscriptions do not receive
 them. The partition remembers the last number that it has stored from each sender. A request that
 redriver.py repeats after a lost response or a leader change therefore stores nothing.
+
+A partition without disk space must not merely return an error, because an earlier attempt may have
+stored the records, or may still arrive. It logs its refusal, after which no attempt can store them,
+and the sender can put them back.
 """
 
 from __future__ import annotations
 
+from cluster import features
 from node.base.records.ingest import FEATURES, SCHEDULED, ingest_steps
 from node.base.rpc.errors import RequestRefused
 from node.base.work.pace import in_turns
@@ -19,12 +24,15 @@ from node.log.dependencies import depend_on_sender
 from node.partition.commands import (
     ADDRESSED,
     DeadLetterOrigin,
+    RefuseTransfer,
 )
-from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.partition_router import PartitionRouter, propose
 from node.store.replica.local import LocalReplica
 from node.store.storage.disk_watch import DiskRoom
 from node.v1 import command_pb2
 from node.v1 import consume_pb2 as pb
+
+_NO_DISK_SPACE = "the destination has no disk space for them; run `quorumq cluster health`"
 
 
 class RedriveReceiver:
@@ -74,11 +82,33 @@ class RedriveReceiver:
         append.features |= ADDRESSED
         if kept.priorities:
             append.features |= FEATURES["priority"]
-        append.origin = DeadLetterOrigin(
+        append.origin = origin = DeadLetterOrigin(
             RETURN_PREFIX + request.topic_id,  # a topic may be its own dead-letter topic
             request.partition,
             subscription_id,
             request.first_number,
         )
         append.partition_epoch = request.partition_epoch
-        return await store_once(self._router, local, append, self._disk)
+        try:
+            await store_once(self._router, local, append, self._disk)
+        except RequestRefused as refused:
+            if refused.reason != "DISK_FULL" or not await self._refuse(local, origin):
+                raise
+        if local.store.machine.origins.is_refused(origin):
+            raise RequestRefused("DISK_FULL", _NO_DISK_SPACE, retriable=False)
+        return pb.DeadLettersResponse(index=local.group.applied_index)
+
+    async def _refuse(self, local: LocalReplica, origin: DeadLetterOrigin) -> bool:
+        """Logs the refusal of a transfer. Returns False if the machine version cannot do that."""
+        await self._router.offer_machine_version(local, features.REFUSED_TRANSFERS)
+        if local.store.machine.machine_version < features.REFUSED_TRANSFERS:
+            return False
+        refusal = RefuseTransfer(
+            local.store.stamp(),
+            origin.topic_id,
+            origin.partition,
+            origin.subscription_id,
+            origin.number,
+        )
+        await propose(local, refusal)
+        return True

@@ -42,9 +42,6 @@ from node.delivery.dead_letters.selection import (
     selected_offsets,
     takes_any_record,
 )
-from node.partition.commands import (
-    DEPARTED_AHEAD_MAX,
-)
 from node.partition.offset_bits import offsets_of
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.replica.fetching import Fetcher
@@ -63,7 +60,7 @@ _SPAN_MAX = 100_000  # A command has a bit for each offset from its first record
 _FETCHING_S = 1.0  # A step ends its search of offloaded letters before its caller gives up.
 
 _TOO_SCATTERED = RequestRefused(
-    "QUOTA", "too many records have left the middle of the queue; consume its head first"
+    "QUOTA", "too many records have left the middle of the queue; upgrade all nodes first"
 )
 
 
@@ -142,7 +139,7 @@ class Source(ABC):
         if not queue:
             return GONE
         # With no room to note them, the queue would deliver the records that have been moved.
-        if len(queue.cancelled) >= DEPARTED_AHEAD_MAX:
+        if not queue.has_room_for_departures:
             return _TOO_SCATTERED
         moves_backlog = self._wanted.moves_backlog
         return RemovedFrom(queue.subscription_id, are_unsettled=True, moves_backlog=moves_backlog)
@@ -248,7 +245,7 @@ class _QueueBacklog(Source):
             return end
         letter = letter_within(topic, local.partition)
         reader = RecordReader(local)
-        page_size = _STEP_RECORDS if self._listed is None else 1
+        page_size = len(self._listed) if self._listed else _STEP_RECORDS
         page = await backlog.page(self._next_candidate(position), page_size)
         after_page = min(self._next_candidate(int(page.next_page_token or end)), end)
         for shown in page.records:

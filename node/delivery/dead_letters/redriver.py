@@ -11,7 +11,8 @@ either, because retention may have removed it. A *transfer* therefore takes thre
     EndRedrive: removes offsets 7 and 9
 
 A leader that finds letters departing sends them again, and the destination recognizes their
-numbers. It does so even if their operation was cancelled meanwhile.
+numbers. It does so even if their operation was cancelled meanwhile. If the destination refuses
+them for good, as it does without disk space, EndRedrive leaves them where they were.
 
 The coordinator (redrive_coordinator.py) requests one *step* at a time from the leader of the
 letters' partition. A step plans which records go where, and makes a transfer for each destination.
@@ -32,6 +33,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from weakref import WeakValueDictionary
 
+from cluster import features
 from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.interfaces import CorruptEntry, CorruptRow
 from cluster.tasks import TaskGroup
@@ -115,6 +117,7 @@ class Redriver:
             if wanted.dry_run:
                 state = Redriven(local.store.machine.stable_offset, 0)
             else:
+                await self.router.offer_machine_version(local, features.SCATTERED_REMOVALS)
                 known = local.store.machine.redrives.state_of(request.operation)
                 state = known or await self._propose(local, Redrive(UNSTAMPED, request.operation))
             end = min(state.end_offset, self._consented_end(local, wanted))
@@ -127,6 +130,8 @@ class Redriver:
                 state.count = plan.count
             else:
                 state = await self._carry_out(local, request.operation, source, plan) or state
+            if wanted.moves_backlog and plan.lacks_disk_space:
+                next_offset = end  # Later records must not overtake these when there is space.
         return pb.RedriveStepResponse(
             next_offset=next_offset,
             count=state.count,
@@ -244,6 +249,8 @@ class Redriver:
             if refused.reason == "SUBSCRIPTION_NOT_FOUND":
                 return GONE
             if refused.reason in (*_PERMANENT_ERRORS, "STALE_PARTITIONS"):
+                return refused
+            if refused.reason == "DISK_FULL" and not refused.error.retriable:
                 return refused
             raise
         return None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from cluster import features
 from node.base.filters.cel import FilterError, RecordFilter, search_filter
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
@@ -149,6 +150,7 @@ class AdminRecords:
         if request.waiting_dead_letters:
             count = await self._discard_letters_here(local, request.subscription)
             return pb.CancelRecordsResponse(discarded_dead_letters=count)
+        await self._router.offer_machine_version(local, features.SCATTERED_REMOVALS)
         leader = self._find(local.group_id, request.subscription)
         machine = local.store.machine
         response = pb.CancelRecordsResponse()

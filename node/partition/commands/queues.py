@@ -91,7 +91,7 @@ class QueueSought(Reply):
 
 @dataclass(slots=True)
 class CancelRecords(Command):
-    """Settles records of a queue, even leased ones. It has at most CANCELLED_MAX sorted offsets."""
+    """Settles records of a queue, even leased ones. The offsets are sorted."""
 
     subscription_id: str
     offsets: tuple[int, ...]
@@ -132,10 +132,21 @@ class Redrive(Command):
 @dataclass(slots=True)
 class EndRedrive(Command):
     """Ends the transfer whose first letter has this number. The letters either have arrived, or
-    stay here because their subscription was deleted."""
+    stay here because their destination can never store them under these numbers."""
 
     number: int
     have_arrived: bool
+
+
+@dataclass(slots=True)
+class RefuseTransfer(Command):
+    """Rules out that this partition stores a redrive's transfer, unless it has done so already.
+    The fields are those of the DeadLetterOrigin that its Append would have."""
+
+    topic_id: str
+    partition: int
+    subscription_id: str
+    number: int
 
 
 @dataclass(slots=True)

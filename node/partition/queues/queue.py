@@ -30,11 +30,18 @@ from node.partition.accounts.account import Account, Cause
 from node.partition.cleanup.compacted import skip_gaps
 from node.partition.commands import (
     DEAD_LETTERS_MAX,
+    OLD_DEPARTED_AHEAD_MAX,
     PULL_SESSIONS_MAX,
     QUEUE_ROWS_MAX,
     SESSIONS_MAX,
 )
-from node.partition.offset_bits import SettledOffsets, inclusive_ranges, range_bits, ranges_of
+from node.partition.offset_bits import (
+    CancelledOffsets,
+    SettledOffsets,
+    inclusive_ranges,
+    range_bits,
+    ranges_of,
+)
 from node.partition.queues.context import QueueContext
 from node.partition.queues.kept_letters import KeptLetterTable
 from node.partition.queues.rows import (
@@ -83,7 +90,7 @@ class Queue:
         self.context = context
         self.cursor = position
         self.settled = SettledOffsets(position)
-        self.cancelled: dict[int, None] = {}
+        self.cancelled = CancelledOffsets()
         self.ids = RowIds()
         self.sessions = SessionTable()
         self.leases = LeaseTable(self.ids, self.sessions)
@@ -184,7 +191,7 @@ class Queue:
     def backlog_records(self, end: int) -> int:
         """Returns the number of records below `end` that wait for a lease."""
         removed = self.removed_from(self.cursor) - self.removed_from(end)
-        return end - self.cursor - removed - len(self.cancelled) + self.waiting.records
+        return end - self.cursor - removed - self.cancelled.records + self.waiting.records
 
     def pending_records(self, next_offset: int) -> int:
         """Returns the number of records that are neither settled nor given up."""
@@ -215,6 +222,12 @@ class Queue:
         """Whether more records may enter the tables from the cursor."""
         rows = len(self.leases) + len(self.waiting) + len(self.dead_letters) + len(self.prepared)
         return rows < QUEUE_ROWS_MAX
+
+    @property
+    def has_room_for_departures(self) -> bool:
+        """Whether a redrive may take more records from beyond the cursor."""
+        is_unlimited = self.context.machine_version >= features.SCATTERED_REMOVALS
+        return is_unlimited or len(self.cancelled) < OLD_DEPARTED_AHEAD_MAX
 
     @property
     def is_backpressured(self) -> bool:
@@ -325,16 +338,11 @@ class Queue:
         self.cursor += count
         if self.group is not None and not is_for_group:
             self.group.overtaken(base_offset, self.cursor)
-        if self.cancelled:
-            # Either collection may be large, so iterate over the smaller one.
-            if count < len(self.cancelled):
-                passed = [n for n in range(base_offset, self.cursor) if n in self.cancelled]
-            else:
-                passed = [n for n in self.cancelled if n < self.cursor]
-            for offset in passed:
-                del self.cancelled[offset]
-                bits ^= 1 << (offset - base_offset)
-            self.settled.add(base_offset, bits ^ range_bits(0, count))
+        if self.cancelled.records:
+            passed = self.cancelled.bits(base_offset, count)
+            self.cancelled.remove(base_offset, self.cursor)
+            self.settled.add(base_offset, passed)
+            bits ^= passed
         if self.context.holes.records:
             for hole in self.context.holes.within(base_offset, self.cursor + 1):
                 first = hole.first_offset
@@ -362,7 +370,7 @@ class Queue:
         if position > self.cursor:
             self.settled.add_range(self.cursor, position)
             self.cursor = position
-            self.forget_cancelled_below(position)
+            self.cancelled.remove(0, position)
             self.skip_gap()
 
     def skip_gap(self) -> None:
@@ -372,5 +380,7 @@ class Queue:
             self.settled.add_range(self.cursor, offset)
             self.cursor = offset
 
-    def forget_cancelled_below(self, end: int) -> None:
-        self.cancelled = {offset: None for offset in self.cancelled if offset >= end}
+    def skip_cancelled(self) -> None:
+        """Moves the cursor past cancelled records, so that a trim can free their space."""
+        while count := self.cancelled.count_in_a_row(self.cursor):
+            self.advance(count)

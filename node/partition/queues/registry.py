@@ -1,8 +1,8 @@
 """Holds the queue subscriptions of a partition, and writes them to checkpoints.
 
 The segments are `queues/<number>/core`, `/dropped`, `/failures/<row id>`, `/presence`, `/resumed`,
-`/route`, `/rows/<block>`, `/sessions`, `/settled/<block>`, `/totals` and `/group/...`. Only changed
-ones are written, so a lease that lasts for hours is written once.
+`/route`, `/rows/<block>`, `/sessions`, `/settled/<block>`, `/totals`, `/withdrawn/<block>` and
+`/group/...`. Only changed ones are written, so a lease that lasts for hours is written once.
 
 `freeze` returns each changed segment with a function that encodes it later, or with None if the
 checkpoint must delete it.
@@ -48,6 +48,7 @@ from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader, Unk
 _PREFIX = b"queues/"
 # Ack floor, cursor, seeks; next row id, dead letter and session; length of the subscription id;
 # number of cancelled records. The id, the cancelled offsets and the recently settled leases follow.
+# From features.SCATTERED_REMOVALS on, the cancelled offsets are in `/withdrawn/` instead.
 _CORE = struct.Struct("<QQQQQQHI")
 _NUMBER = struct.Struct("<Q")
 _DROPPED = struct.Struct("<QQQ")  # the fields of DroppedRecords
@@ -157,6 +158,7 @@ class Queues:
             queue.has_changed = True
             queue.sessions.has_changed = True
             queue.settled.mark_all_changed()
+            queue.cancelled.mark_all_changed()
             queue.kept_letters.failures.mark_all_changed()
             if queue.group is not None:
                 queue.group.mark_all_changed()
@@ -209,6 +211,8 @@ class Queues:
             queue.account = read_account(SegmentReader(name, data))
         elif kind == b"settled":
             queue.settled.restore(name, int(block, 16), data)
+        elif kind == b"withdrawn":
+            queue.cancelled.restore(name, int(block, 16), data)
         elif kind == b"group":
             queue.group = queue.group or StreamGroup(queue.settled)
             queue.group.restore(name, block, data)
@@ -225,8 +229,11 @@ def _freeze(queue: Queue, stored: dict[bytes, None]) -> list[FrozenSegment]:
         return []
     prefix = _PREFIX + b"%016x/" % queue.number
     sessions = queue.sessions
-    core = _encode_core(queue)
+    has_bitmap = queue.context.machine_version >= features.SCATTERED_REMOVALS
+    core = _encode_core(queue, cancelled=() if has_bitmap else tuple(queue.cancelled))
     frozen: list[FrozenSegment] = [(prefix + b"core", lambda: core)]
+    if has_bitmap:
+        frozen += queue.cancelled.freeze(prefix + b"withdrawn/")
     if queue.dropped != DroppedRecords():
         dropped = VERSION_BYTE + _DROPPED.pack(*astuple(queue.dropped))
         frozen.append((prefix + b"dropped", lambda: dropped))
@@ -291,12 +298,12 @@ def _restore_row(queue: Queue, row_id: int, row: Row) -> None:
         queue.kept_letters.add(row, row_id)
 
 
-def _encode_core(queue: Queue) -> bytes:
+def _encode_core(queue: Queue, cancelled: tuple[int, ...]) -> bytes:
     name = queue.subscription_id.encode()
     positions = queue.settled.floor, queue.cursor, queue.seeks
     counters = queue.next_id, queue.next_dead_letter, queue.next_session
-    head = _CORE.pack(*positions, *counters, len(name), len(queue.cancelled))
-    numbers = (*queue.cancelled, *queue.leases.recently_settled)
+    head = _CORE.pack(*positions, *counters, len(name), len(cancelled))
+    numbers = (*cancelled, *queue.leases.recently_settled)
     return VERSION_BYTE + head + name + struct.pack(f"<{len(numbers)}Q", *numbers)
 
 
@@ -307,6 +314,7 @@ def _decode_core(reader: SegmentReader, number: int, context: QueueContext) -> Q
     queue.seeks = seeks
     queue.next_id, queue.dead_letters.next_number, queue.sessions.next_number = counters
     numbers = [n for (n,) in reader.rest(_NUMBER)]
-    queue.cancelled = dict.fromkeys(numbers[:cancelled_count])
+    for offset in numbers[:cancelled_count]:
+        queue.cancelled.add(offset)
     queue.leases.recently_settled = dict.fromkeys(numbers[cancelled_count:])
     return queue

@@ -24,7 +24,7 @@ def seek(queue: Queue, position: int, *, is_for_group: bool = False) -> int:
         *queue.prepared.values(),
     )
     passed += sum(below(row, position).bit_count() for row in rows)
-    passed -= sum(offset < position for offset in queue.cancelled)
+    passed -= queue.cancelled.remove(0, position)
     if (group := queue.group) is not None:
         held = group.pending.held
         group.pending.let_go(0, position)
@@ -36,10 +36,8 @@ def seek(queue: Queue, position: int, *, is_for_group: bool = False) -> int:
     queue.prepared.remove_selected(lambda row: row.bits)
     for letters in (queue.dead_letters, queue.kept_letters):
         letters.remove_selected(lambda row: row.bits ^ below(row, position))
-    if position > queue.cursor:
-        queue.forget_cancelled_below(position)
-    else:
-        queue.cancelled = {}
+    if position <= queue.cursor:
+        queue.cancelled.clear()
     queue.settled.move(position)
     queue.cursor = position
     return passed

@@ -24,7 +24,6 @@ from collections.abc import Sequence
 
 from node.partition.cleanup.compacted import skip_gaps
 from node.partition.cleanup.holes import Hole
-from node.partition.commands import DEPARTED_AHEAD_MAX
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import among, below, range_selector
 from node.partition.queues.update import SettlementOutcome
@@ -37,7 +36,7 @@ def trim(queue: Queue, first_offset: int) -> None:
     _withdraw(queue, [(0, first_offset)])
     queue.cursor = max(queue.cursor, first_offset)
     queue.settled.raise_to(first_offset)
-    queue.forget_cancelled_below(first_offset)
+    queue.cancelled.remove(0, first_offset)
     if queue.context.compacted:
         queue.skip_gap()
 
@@ -77,8 +76,7 @@ def cut_out(queue: Queue, holes: Sequence[Hole]) -> None:
         return
     _withdraw(queue, ranges)
     for first, end in ranges:
-        if queue.cancelled:
-            queue.cancelled = {n: None for n in queue.cancelled if not first <= n < end}
+        queue.cancelled.remove(first, end)
         if first <= queue.cursor:
             if queue.cursor < end:
                 queue.cursor = end = queue.context.holes.skip(end)
@@ -99,7 +97,7 @@ def remove_deleted(queue: Queue, ranges: Sequence[tuple[int, int]]) -> None:
             queue.settled.add_range(first, end)
     if queue.cancelled:
         for first, end in ranges:
-            queue.cancelled = {n: None for n in queue.cancelled if not first <= n < end}
+            queue.cancelled.remove(first, end)
     if ranges:
         queue.has_changed = True
         queue.withdrawals += 1
@@ -132,23 +130,19 @@ def _cancel(queue: Queue, offset: int, next_offset: int) -> SettlementOutcome:
         return SettlementOutcome.ALREADY_SETTLED
     if offset >= next_offset:
         return SettlementOutcome.NOT_FOUND
-    queue.cancelled[offset] = None
+    queue.cancelled.add(offset)
     return SettlementOutcome.SETTLED
 
 
 def remove_departed(queue: Queue, offsets: Sequence[int], *, next_offset: int) -> None:
     """Settles records that a redrive has removed from the partition.
 
-    While DEPARTED_AHEAD_MAX of them lie beyond the cursor, others are left to the next trim.
+    Those for which the queue has no room are left to the next trim.
     """
-    if len(queue.cancelled) >= DEPARTED_AHEAD_MAX:
+    if not queue.has_room_for_departures:
         offsets = offsets[: bisect_right(offsets, queue.cursor)]
     cancel(queue, tuple(offsets), next_offset=next_offset)
-    while queue.cursor in queue.cancelled:
-        count = 1
-        while queue.cursor + count in queue.cancelled:
-            count += 1
-        queue.advance(count)
+    queue.skip_cancelled()
 
 
 def skip_unwanted(queue: Queue, position: int) -> None:

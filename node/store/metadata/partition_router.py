@@ -581,6 +581,11 @@ class PartitionRouter:
         if not local.store.leader_term:
             raise NotLeader("leadership was lost meanwhile")
 
+    async def offer_machine_version(self, local: LocalReplica, version: int) -> None:
+        """Works like `ensure_machine_version`, but does nothing until the cluster has `version`."""
+        if self.catalog.counters.machine_version >= version:
+            await self.ensure_machine_version(local, version)
+
     def refuse_if_full(
         self,
         local: LocalReplica,

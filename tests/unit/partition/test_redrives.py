@@ -12,6 +12,7 @@ from node.partition.commands import (
     EndRedrive,
     Redrive,
     Redriven,
+    RefuseTransfer,
     Stamp,
     Trim,
 )
@@ -31,7 +32,7 @@ class Partition:
         self.checkpoint = Checkpoint()
         self.machine.apply(1, 1, Append(STAMP, b"batch", 10))
 
-    def apply(self, command: Redrive | EndRedrive | Trim | Append) -> object:
+    def apply(self, command: Redrive | EndRedrive | RefuseTransfer | Trim | Append) -> object:
         """The reply, which a replica that was restored just before gives too."""
         self.checkpoint.take(self.machine)
         restored = self.checkpoint.restore()
@@ -122,3 +123,19 @@ def test_who_reads_all_has_no_backlog_of_records_that_came_back_to_others() -> N
 )
 def test_they_go_through_the_log(command: Redrive | EndRedrive) -> None:
     assert codec.decode(codec.encode(command)) == command
+
+
+def test_a_transfer_is_either_stored_or_refused() -> None:
+    partition = Partition()
+    machine = partition.machine
+    refused, stored = (DeadLetterOrigin("t", 3, "s", number) for number in (1, 3))
+
+    partition.apply(RefuseTransfer(STAMP, "t", 3, "s", refused.number))
+    late = partition.apply(Append(STAMP, b"late", 2, origin=refused))
+    assert isinstance(late, CommandRefused)
+    assert machine.origins.is_refused(refused)
+
+    partition.apply(Append(STAMP, b"next", 2, origin=stored))
+    partition.apply(RefuseTransfer(STAMP, "t", 3, "s", stored.number))
+    assert not machine.origins.is_refused(stored)
+    assert machine.next_offset == 12

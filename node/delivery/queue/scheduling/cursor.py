@@ -35,10 +35,16 @@ def advance_cursor(update: UpdateContext, promised: PromisedRecords) -> int:
             break
         while position < stored.next_offset and leases.is_open and not update.backlog.ready:
             removed = machine.compacted.bits(position, stored.next_offset - position)
+            if queue.cancelled.records:
+                removed |= queue.cancelled.bits(position, stored.next_offset - position)
             count = leases.lease_new(stored, position, removed, terms)
             if not count:
-                if position == queue.cursor:  # in a row, an oversized record blocks no other
-                    plan.sorted.append(Sorting(position, 1, (RecordGroup(1, terms.priority),)))
+                if position == queue.cursor:
+                    # This passes cancelled records, or puts an oversized record into a row, where
+                    # it blocks no other.
+                    count = queue.cancelled.count_in_a_row(position) or 1
+                    group = RecordGroup(range_bits(0, count), terms.priority)
+                    plan.sorted.append(Sorting(position, count, (group,)))
                 plan.mark_partial()
                 return position
             position += count

@@ -111,8 +111,10 @@ class LeaseBuilder:
 
     def lease_new(self, stored: RecordRow, first: int, removed: int, terms: LeaseTerms) -> int:
         """Leases records at the cursor, around the `removed` ones. Returns how many offsets that
-        covers, or 0 if the first record is too large."""
+        covers, or 0 if no record is left in the batch or the first is too large."""
         offered = range_bits(0, stored.next_offset - first) ^ removed
+        if not offered:
+            return 0
         bits, size_bytes = self._fit(self.consumers.current, stored, first, offered)
         if bits:
             session, lease_ms = self._charge(self.consumers.current, bits.bit_count(), size_bytes)

@@ -430,7 +430,7 @@ def _add_unsettled(result: pb.MqttRecords, queue: Queue, delivery: Delivery) -> 
     batch = OpaqueRecordBatch.FromString(delivery.batch)
     base = delivery.base_offset
     records = batch.records.records
-    if base >= queue.cursor and not (queue.cancelled or batch.offset_deltas):
+    if base >= queue.cursor and not (queue.cancelled.records or batch.offset_deltas):
         result.offsets.extend(range(base, base + len(records)))
         result.records.extend(records)
         return

@@ -23,6 +23,7 @@ from node.partition.commands import (
     OpenProducer,
     PositionCommit,
     ProducerSequence,
+    RefuseTransfer,
     SetMachineVersion,
     Settings,
     Stamp,
@@ -64,6 +65,7 @@ COMMANDS: st.SearchStrategy[Command] = st.one_of(
         created_max_ms=NUMBERS,
     ),
     st.builds(OpenProducer, STAMPS, NUMBERS, SMALL),
+    st.builds(RefuseTransfer, STAMPS, st.text(), SMALL, st.text(), NUMBERS),
     st.builds(
         CommitPositions,
         STAMPS,
