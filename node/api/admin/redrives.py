@@ -69,6 +69,7 @@ class AdminRedrives:
             topic = await self.access.topic(request.dead_letter_topic, None, deadline)
         require_writable(self.access.catalog, topic.number)
         _check_record_options(request)
+        _refuse_ambiguous_destination(self.access.catalog, topic, request.destination_topic, call)
         if request.kept_by:
             if request.subscription:
                 raise bad_request("kept_by", "cannot be combined with subscription")
@@ -216,6 +217,18 @@ def _check_record_options(request: pb.RedriveRequest) -> None:
         raise bad_request("value", "replaces the body of one record, which the selection names")
     if (size := len(request.value)) > NEW_BODY_BYTES_MAX:
         raise bad_request("value", f"has {size} bytes, {NEW_BODY_BYTES_MAX} are allowed")
+
+
+def _refuse_ambiguous_destination(
+    catalog: TopicCatalog, source: Topic, name: str, call: Call
+) -> None:
+    """A name without a namespace is in `default`, but the caller may mean the source's neighbour.
+    Raises RequestRefused."""
+    namespace, _, _ = source.name.partition("/")
+    neighbour = f"{namespace}/{name}"
+    if namespace != "default" and catalog.topic_by_name(neighbour) and call.may_list(neighbour):
+        text = f"is ambiguous: write {neighbour} or default/{name}"
+        raise bad_request("destination_topic", text)
 
 
 def _check_own_topic(wanted: pb.RedriveRequest) -> None:

@@ -148,6 +148,20 @@ async def test_bad_requests_are_refused(cluster, client):
 
 
 @with_client(nodes=1)
+async def test_a_destination_that_fits_the_namespace_of_the_source_is_refused(cluster, client):
+    await orders(client, 0)
+    for name in "jobs", "slow":
+        await client.routing.declare_queue(name, namespace="prod")
+    jobs = {"topic": "prod/jobs", "subscription": "queue"}
+    with pytest.raises(InvalidRequest, match="write prod/slow or default/slow"):
+        await moved(client, **jobs, to=("slow", "queue"))
+    for destination in ("prod/slow", "queue"), ("default/slow", "queue"), ITSELF:
+        await client.send("prod/jobs", b"job")
+        await moved(client, **jobs, to=destination)
+        assert await backlog(client, *destination) == [b"job"]
+
+
+@with_client(nodes=1)
 async def test_a_waiting_message_is_corrected_once_for_its_queue(cluster, client):
     sent = await orders(client, 3)
     request = move_request(to=ITSELF, at=[1], value=b"secret")
