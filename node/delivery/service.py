@@ -108,17 +108,11 @@ class ConsumeService:
             tasks=tasks,
             on_dead_letters=dead_letters.move,
         )
-        redriver = Redriver(router, access, tasks, disk, counters, browse, replace_body)
+        names_of = dead_letters.names_of
+        redriver = Redriver(router, access, tasks, disk, counters, browse, replace_body, names_of)
         # This and IdleSubscriptions register their own operations and tasks.
         RedriveCoordinator(router, access, redriver, events, admit_redrive, tasks)
-        self._settling = SettlementForwarder(router, self.dispatchers, tasks)
-        self._pools = DemandPools(router, self._open_link, tasks)
-        calls.serve(NODE_HEARTBEAT, self.dispatchers.timeouts.renew)
-        self._heartbeats = NodeHeartbeats(router, calls, tasks)
-        self._reviews = WeakValueDictionary[int, IdleReviews]()
-        self._sessions = SessionServices(
-            router, self._settling, self._open_link, draining, self._heartbeats, self._pools, pauses
-        )
+        self._serve_sessions(calls, tasks)
         self._pulls = PartitionPulls(router, self.dispatchers, tasks, pauses)
         self._pulling = PullService(self._pulls, self._pools, tasks, draining)
         self._leasing = asyncio.Semaphore(LEASING_MAX)
@@ -132,6 +126,23 @@ class ConsumeService:
         clock = platform.clock
         self.sources = ReplicatedSources(
             self._sessions, self._shared_consumer, settings_of, clock.wall_ms, tasks, reading.ahead
+        )
+
+    def _serve_sessions(self, calls: PeerCalls, tasks: TaskGroup) -> None:
+        router = self._router
+        self._settling = SettlementForwarder(router, self.dispatchers, tasks)
+        self._pools = DemandPools(router, self._open_link, tasks)
+        calls.serve(NODE_HEARTBEAT, self.dispatchers.timeouts.renew)
+        self._heartbeats = NodeHeartbeats(router, calls, tasks)
+        self._reviews = WeakValueDictionary[int, IdleReviews]()
+        self._sessions = SessionServices(
+            router,
+            self._settling,
+            self._open_link,
+            self._draining,
+            self._heartbeats,
+            self._pools,
+            self.pauses,
         )
 
     # --- Consume ---------------------------------------------------------------------------------

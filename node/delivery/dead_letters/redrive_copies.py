@@ -7,6 +7,8 @@ the log says about it (DepartingLetters), and not on the request.
     in a dead-letter topic           loses the headers that made it a dead letter
     kept by the queue it failed in   loses its delay and its time to live
     in the backlog of a queue        is due and expires when the original would have
+
+A copy for another queue can also get that queue's routing key (readdressing.py).
 """
 
 from __future__ import annotations
@@ -29,13 +31,15 @@ from node.delivery.dead_letters.provenance import (
     append_of,
     move_notes,
 )
+from node.delivery.dead_letters.readdressing import readdressed
 from node.delivery.dead_letters.redrive_destinations import (
     Original,
 )
 from node.partition.offset_bits import offsets_of
 from node.partition.queues.redrives import DepartingLetters
 from node.store.metadata.catalog import TopicCatalog
-from node.store.metadata.topics.model import Topic
+from node.store.metadata.policies.exemptions import is_mqtt_queue
+from node.store.metadata.topics.model import QUEUE_SUBSCRIPTION, Topic
 from node.store.replica.fetching import Fetcher
 from node.store.replica.local import LocalReplica
 from node.v1.monitoring_pb2 import RedriveNotes
@@ -49,16 +53,40 @@ class Copies(NamedTuple):
 
 
 async def read_copies(
-    catalog: TopicCatalog, local: LocalReplica, topic: Topic, letters: DepartingLetters
+    catalog: TopicCatalog,
+    local: LocalReplica,
+    topic: Topic,
+    letters: DepartingLetters,
+    destination_name: str,
 ) -> Copies:
     """Leaves out the records that retention has removed."""
     are_kept = letters.kept_by and not letters.are_unsettled
     read = _read_from_queue if are_kept or letters.moves_backlog else _read_dead_letters
     copies = await read(catalog, local, topic, letters)
+    await _readdress(catalog, topic, letters, copies, destination_name)
     if letters.replacement:
         note = RedriveNotes(is_body_replaced=True).SerializeToString()
         return copies._replace(notes=copies.notes + note)
     return copies
+
+
+async def _readdress(
+    catalog: TopicCatalog, topic: Topic, letters: DepartingLetters, copies: Copies, name: str
+) -> None:
+    """Changes the records of `copies` that neither stay in their queue nor return to it."""
+    target = catalog.topic_by_id(letters.topic_id)
+    row = catalog.subscription_by_id(letters.subscription_id)
+    if target is None or row is None or is_mqtt_queue(catalog, row):
+        return  # An MQTT client takes the routing key for the message's topic.
+    holder = catalog.subscription_by_id(letters.kept_by)
+    for index, (letter, _) in enumerate(copies.originals):
+        if letter is not None and letter.subscription:
+            former = letter.topic, letter.subscription
+        else:
+            former = topic.name, holder.name if holder else QUEUE_SUBSCRIPTION
+        if former != (target.name, row.name):
+            copies.records[index] = readdressed(copies.records[index], *former, name)
+        await pause_if_due()
 
 
 async def _read_dead_letters(

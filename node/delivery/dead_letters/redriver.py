@@ -29,7 +29,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from weakref import WeakValueDictionary
 
@@ -92,6 +92,7 @@ class Redriver:
     counters: NodeCounters
     browse: Browse
     replace_body: ReplaceBody
+    names_of: Callable[[str], tuple[str, str] | None]  # as in DeadLetterMover
 
     def __post_init__(self) -> None:
         offer = self.router.offer
@@ -226,7 +227,8 @@ class Redriver:
             return GONE
         if source is None:
             raise RequestRefused("TOPIC_NOT_FOUND", "the dead-letter topic was deleted")
-        copies = await read_copies(catalog, local, source, letters)
+        _, name = self.names_of(letters.subscription_id) or ("", "")
+        copies = await read_copies(catalog, local, source, letters, name)
         if not copies.records:
             return None  # Retention has removed them.
         request = pb.DeadLettersRequest(
