@@ -80,7 +80,8 @@ func (c *Client) DeleteTopic(ctx context.Context, topic string) error {
 }
 
 // CreateSubscription creates a subscription whose config comes from [QueueConfig] or [StreamConfig]. The zero [Start]
-// means [Latest]. It succeeds if the subscription exists with equal settings.
+// means [Latest], or [Earliest] for the first subscription of a topic that deletes consumed records. It succeeds if the
+// subscription exists with equal settings.
 func (c *Client) CreateSubscription(ctx context.Context, topic, name string, config *pb.SubscriptionConfig, start Start) (*pb.SubscriptionInfo, error) {
 	if start.err != nil {
 		return nil, start.err

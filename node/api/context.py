@@ -56,6 +56,8 @@ class RequestContext:
     is_browser_session: bool = False  # The caller has presented a cookie, not its credentials.
     # Makes the call a dry run. It must pass these rights too, and then raises TrialPassed.
     trial: Authorizer | None = None
+    # The RPC that previews the call. The call then returns its PolicyImpact, and changes nothing.
+    preview: str = ""
 
     def time_remaining(self) -> float | None:
         """Returns the seconds until the deadline, or None if there is none."""

@@ -2,23 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from functools import partial
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from typing import Any, cast
 
-from google.protobuf.message import Message
-
-from node.api.access.admission import Admission, Serve
+from node.api.access.admission import Admission, ApiCall
 from node.api.access.exchange_rights import exchange_right
 from node.api.access.queue_rights import queue_right, require_on_queue
 from node.api.access.rules import AUTHENTICATED
-from node.api.admin.calls import ALTER_TOPIC_RULES, REMOVAL_RULES, alter_subscription_rules
-from node.api.admin.mqtt.requests import mapping_rule, retained_rule
-from node.api.admin.service import AdminService
 from node.api.auth.permissions import Action, Permission
-from node.api.consent.removals import RemovalPreviews
 from node.api.context import RequestContext
-from node.api.events.requests import named_in
-from node.api.provisioning.preview import impact_of_row
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.paging import page
@@ -36,9 +29,8 @@ from node.store.metadata.policies.queues import (
     subscription_values,
 )
 from node.store.metadata.policies.subjects import queue_subject, topic_subject
-from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
+from node.store.metadata.topics.model import SubscriptionKind
 from quorumq.v1 import policies_pb2 as pb
-from quorumq.v1.queues_pb2 import PurgeQueueRequest
 
 
 class PolicyApi:
@@ -51,67 +43,40 @@ class PolicyApi:
         self,
         service: PolicyService,
         queues: NamedQueues,
-        admin: AdminService,
-        removals: RemovalPreviews,
         admission: Admission,
+        previewed: Sequence[object],  # the APIs that have the calls of PreviewRemovalRequest
     ) -> None:
         self._service = service
         self._queues = queues
         self._catalog = admission.catalog
+        self._previewed = previewed
         self.set_policy = admission.change("SetPolicy", self._set, _change_rule)
         self.delete_policy = admission.change("DeletePolicy", self._delete, _change_rule)
         self.list_policies = admission.query("ListPolicies", self._list, AUTHENTICATED)
         self.get_effective_settings = admission.query(
             "GetEffectiveSettings", self._effective, self._effective_rule
         )
-        self._preview_topic = admission.query(
-            "PreviewAlteration",
-            partial(self._impact, admin.topics.planned_topic),
-            *ALTER_TOPIC_RULES,
-        )
-        self._preview_subscription = admission.query(
-            "PreviewAlteration",
-            partial(self._impact, admin.subscriptions.planned_subscription),
-            *alter_subscription_rules(self._catalog),
-        )
-        of_queues = ("purge_queue", "delete_queue", "delete_mqtt_session")
-        rules = REMOVAL_RULES | dict.fromkeys(of_queues, (self._queue_removal_rule,))
-        rules["delete_retained_messages"] = (partial(retained_rule, Action.ADMIN),)
-        rules["delete_mqtt_mapping"] = (mapping_rule,)
-        self._preview_removals = {
-            name: admission.query("PreviewRemoval", removals.of, *its_rules)
-            for name, its_rules in rules.items()
-        }
 
     async def preview_removal(
         self, request: pb.PreviewRemovalRequest, context: RequestContext
     ) -> pb.PreviewRemovalResponse:
         name = request.WhichOneof("removal") or "delete_topic"  # An empty request is refused.
-        impact = await self._preview_removals[name](getattr(request, name), context)
+        context = replace(context, preview="PreviewRemoval")
+        impact = await self._call(name)(getattr(request, name), context)
         return pb.PreviewRemovalResponse(impact=impact)
-
-    def _queue_removal_rule(
-        self, request: Message, context: RequestContext
-    ) -> Iterator[Permission]:
-        named = named_in(request, context)
-        assert named is not None
-        is_purge = isinstance(request, PurgeQueueRequest) and not request.force
-        action = Action.CONSUME if is_purge else Action.ADMIN
-        yield queue_right(action, named.topic, self._queues.known(named.topic), context)
 
     async def preview_alteration(
         self, request: pb.PreviewAlterationRequest, context: RequestContext
     ) -> pb.PreviewAlterationResponse:
-        if request.HasField("subscription"):
-            impact = await self._preview_subscription(request.subscription, context)
-        else:
-            impact = await self._preview_topic(request.topic, context)
+        name = "subscription" if request.HasField("subscription") else "topic"
+        context = replace(context, preview="PreviewAlteration")
+        impact = await self._call(f"alter_{name}")(getattr(request, name), context)
         return pb.PreviewAlterationResponse(impact=impact)
 
-    async def _impact[Q: Message](
-        self, plan: Serve[Q, Topic | Subscription], request: Q, context: RequestContext
-    ) -> pb.PolicyImpact:
-        return await impact_of_row(self._service, await plan(request, context), context)
+    def _call(self, name: str) -> ApiCall[Any, pb.PolicyImpact]:
+        """A preview passes the admission of the call itself, and so needs the same rights."""
+        api = next(one for one in self._previewed if hasattr(one, name))
+        return cast(ApiCall[Any, pb.PolicyImpact], getattr(api, name))
 
     async def _set(
         self, request: pb.SetPolicyRequest, context: RequestContext

@@ -106,6 +106,20 @@ def require_covered(consent: bytes, impact: PolicyImpact, action: str) -> None:
     raise _not_covered(f"{action} {described_loss(impact, is_conditional=True)} now")
 
 
+def require_counted(consent: bytes, impact: PolicyImpact, action: str) -> None:
+    """Works like `require_covered` for a purge, which spares what has arrived since its preview.
+    The loss can still grow, if consumers have returned the messages that they held."""
+    shown = parsed(consent).resources
+    for key, now in parsed(impact.consent).resources.items():
+        if (ends := counted_ends(consent, key)) is None:
+            continue
+        arrived = sum(max(0, end - ends.get(number, 0)) for number, end in now.end_offsets.items())
+        now.messages = max(0, now.messages - arrived)
+        now.is_incomplete &= not ends
+        if not _covers_resource(shown[key], now):
+            raise _not_covered(f"{action} {described_loss(impact, is_conditional=True)} now")
+
+
 def is_covered(consent: bytes, impact: PolicyImpact) -> bool:
     return _covers(parsed(consent), parsed(impact.consent))
 

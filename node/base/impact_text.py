@@ -6,6 +6,7 @@ from quorumq.v1.policies_pb2 import PolicyImpact, ResourceImpact
 
 RESOURCES_MAX = 100
 SEEK = "seek"  # stands among the settings of a resource whose records are only skipped
+MOVE = "move"  # likewise, if they go to another queue
 _RESOURCES_NAMED = 3
 
 ALREADY_ACCEPTED = (
@@ -43,9 +44,10 @@ def described_loss(impact: PolicyImpact, *, is_conditional: bool = False) -> str
     has_warning = any(text != ALREADY_ACCEPTED for text in impact.warnings)
     endangered = impact.dead_lettered_messages if has_warning else 0
     parts = []
-    is_seek = any(SEEK in resource.settings for resource in impact.resources)
+    causes = {name for resource in impact.resources for name in resource.settings}
+    removal = "skip" if SEEK in causes else "move" if MOVE in causes else "delete"
     for verb, count, noun, suffix in (
-        ("skip" if is_seek else "delete", impact.deleted_messages, "message", ""),
+        (removal, impact.deleted_messages, "message", ""),
         ("let", impact.expiring_queues, "unused queue", " expire"),
         ("dead-letter", endangered, "message", " that the target may not keep"),
     ):

@@ -38,7 +38,6 @@ from node.store.metadata.policies.matching import ResourceKind, Subject
 from node.store.metadata.policies.subjects import named_subject
 from node.store.metadata.policies.topics import policy_factor, topic_factor
 from node.store.metadata.protection import NOT_FOR_TEMPORARY_QUEUES, stores_temporary_queue
-from node.store.metadata.protection_checks import require_unprotected_records
 from node.store.metadata.public_rows import topic_config, topic_info
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics.growth import grown
@@ -339,7 +338,6 @@ class AdminTopics:
             lost = list(filterfalse(self._has_replica, topic.group_ids))
             await replace_lost_groups(self.cluster, self.access, lost, deadline)
             return pb.DeleteTopicResponse(topic_id=topic.topic_id)
-        require_unprotected_records(catalog, topic)
         command = t.DeleteTopic(topic_id=topic.topic_id, closed=closed)
         await self.access.command(lambda: command, c.Done, deadline)
         return pb.DeleteTopicResponse(topic_id=command.topic_id)

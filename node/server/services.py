@@ -46,8 +46,8 @@ from node.api.auth.source_recorder import SourceRecorder
 from node.api.backup import BackupApi
 from node.api.broker import BrokerApi
 from node.api.channels import ChannelApi
-from node.api.consent.gate import ConsentGate
-from node.api.consent.removals import RemovalPreviews
+from node.api.consent.descriptions import Descriptions
+from node.api.consent.gate import Gate
 from node.api.context import RequestContext
 from node.api.destinations.calls import DestinationApi
 from node.api.exchanges.calls import RoutingApi
@@ -272,7 +272,7 @@ class Services:
             router, self._queues, find_queue, self._consuming.dead_letter_check, self._routing.work
         )
         self._protected_losses: ProtectedLosses = ProtectedLosses(
-            router.catalog, self._estimator, self._wall_ms, self._barrier.spread
+            router.catalog, self._estimator, self._events, self._wall_ms, self._barrier.spread
         )
         self._arrivals = ArrivalEstimator(router.catalog, self._estimator, self._wall_ms)
         self._mirror_context = MirrorContext(
@@ -599,6 +599,7 @@ class Services:
             events=self._events,
             counters=self._counters,
             transient=self._exclusive_queues,
+            gate=lambda: self._removal_gate,
         )
         self._logins = LoginStore(cluster, authenticator, self._tasks)
         self._router.watch_catalog(admission.catalog_changed)
@@ -628,20 +629,20 @@ class Services:
         fetching = FetchService(router, self._offsets, self._reading)
         groups, share_groups, group_configs = self._new_group_apis()
         mappings = self._new_mapping_service()
-        policies, gate = self._new_policy_api(mappings)
-        queues = self._new_queue_api(gate)
+        self._removal_gate: Gate = self._new_gate(mappings)
+        queues = QueueApi(self._queues, admission, self._admin.ranking, self._admin.held_space)
         renaming = StreamRenaming(router, access, self._random)
         connections = self._new_connection_api()
-        admin = AdminApi(self._admin, admission, connections, self._barrier, gate.check)
+        admin = AdminApi(self._admin, admission, connections, self._barrier)
         disk = DiskAdmission(router, self._disk)
         routing = RoutingApi(self._routing, queues, admission, usage, disk)
         transactions = TransactionApi(
             self._transactions, routing, self._consuming, admission, usage
         )
-        security = self._new_security_admin(access, usage)
-        security_api = SecurityApi(security, admission)
+        security_api = SecurityApi(self._new_security_admin(access, usage), admission)
         schedules = self._new_schedule_api()
-        mqtt_admin = self._new_mqtt_admin_api(mappings, gate)
+        mqtt_admin = self._new_mqtt_admin_api(mappings)
+        policies = PolicyApi(self._policies, self._queues, admission, (admin, queues, mqtt_admin))
         virtual_hosts = self._new_virtual_host_api(connections)
         provisioned = routing, security_api, schedules, policies, mqtt_admin, virtual_hosts
         return BrokerApi(
@@ -762,23 +763,15 @@ class Services:
         self._timer = ScheduleTimer(self._cluster, router, service, rounds, counters, self._tasks)
         return ScheduleApi(service, self._admission, self._usage)
 
-    def _new_queue_api(self, gate: ConsentGate) -> QueueApi:
+    def _new_gate(self, mappings: MappingService) -> Gate:
         admin = self._admin
-        return QueueApi(self._queues, self._admission, admin.ranking, admin.held_space, gate.check)
-
-    def _new_policy_api(self, mappings: MappingService) -> tuple[PolicyApi, ConsentGate]:
-        """Also returns the check of consent, which uses the same previews."""
-        router = self._router
-        queues = self._queues
         spread = partial(self._consuming.pauses.spread_policies, self._barrier.spread)
-        tiering = self._admin.topics.tiering
         self._policies: PolicyService = PolicyService(
-            router, self._objects, self._estimator, spread, tiering, self._wall_ms
+            self._router, self._objects, spread, admin.topics.tiering, self._wall_ms
         )
         PolicySweeper(self._cluster, self._access, self._tasks)
-        removals = RemovalPreviews(self._access, self._admin, queues, self.mqtt.retained, mappings)
-        api = PolicyApi(self._policies, queues, self._admin, removals, self._admission)
-        return api, ConsentGate(self._admin, self._policies, queues, removals)
+        calls = Descriptions(admin, self._policies, self._queues, self.mqtt.retained, mappings)
+        return Gate(calls.of, admin.removals, self._protected_losses, self._admission.changes)
 
     def _new_mapping_service(self) -> MappingService:
         admin = self._admin
@@ -786,10 +779,10 @@ class Services:
             self._router, self._objects, admin.topics, admin.subscriptions, self._barrier
         )
 
-    def _new_mqtt_admin_api(self, mappings: MappingService, gate: ConsentGate) -> MqttAdminApi:
+    def _new_mqtt_admin_api(self, mappings: MappingService) -> MqttAdminApi:
         catalog = self._router.catalog
         sessions = SessionAdmin(catalog, self._queues, self.mqtt.sessions, self._wall_ms)
-        return MqttAdminApi(sessions, self.mqtt.retained, mappings, self._admission, gate.check)
+        return MqttAdminApi(sessions, self.mqtt.retained, mappings, self._admission)
 
     def _new_virtual_host_api(self, connections: ConnectionApi) -> VirtualHostApi:
         spread = self._barrier.spread

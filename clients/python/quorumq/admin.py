@@ -342,7 +342,7 @@ class Admin(ServiceCalls):
         name: str,
         *,
         kind: Literal["stream", "queue"] | pb.SubscriptionKind,
-        start: Start = "latest",
+        start: Start | None = None,
         config: pb.SubscriptionConfig | None = None,
         **settings: int | timedelta | str,
     ) -> pb.SubscriptionInfo:
@@ -352,7 +352,8 @@ class Admin(ServiceCalls):
             kind: A "queue" leases each record to one consumer, and retries records individually. A
                 "stream" assigns each partition to one consumer, which receives it in order.
             start: "earliest", "latest", an offset or a `Time`, in each partition. The default skips
-                the records that the topic already has.
+                the records that the topic already has, unless that would delete them: the first
+                subscription of a topic with `retention_consumed` receives them.
             config: A SubscriptionConfig message, whose fields override the other arguments.
             **settings: Fields of SubscriptionConfig.
 
@@ -377,9 +378,9 @@ class Admin(ServiceCalls):
         wanted = config_message(pb.SubscriptionConfig, {"kind": number, **settings})
         if config is not None:
             wanted.MergeFrom(config)
-        request = pb.CreateSubscriptionRequest(
-            topic=topic, name=name, config=wanted, start=start_position(start)
-        )
+        request = pb.CreateSubscriptionRequest(topic=topic, name=name, config=wanted)
+        if start is not None:
+            request.start.CopyFrom(start_position(start))
         return (await self._call(methods.CREATE_SUBSCRIPTION, request)).subscription
 
     async def declare_subscription(

@@ -12,8 +12,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
+from functools import partial
 from math import inf
-from typing import Any
+from typing import Any, cast
 
 from google.protobuf.message import Message
 
@@ -29,6 +30,8 @@ from node.api.auth.mirrored_rights import StandbyAuthorizer
 from node.api.auth.options import AuthMode, SecurityOptions
 from node.api.auth.permissions import ANONYMOUS, AuthMethod, Permission, Principal
 from node.api.auth.quotas import PrincipalQuotas, Traffic
+from node.api.consent.effects import Effect
+from node.api.consent.gate import Gate
 from node.api.context import DEFAULT_NAMESPACE, RequestContext
 from node.api.events.changes import ChangeEvents
 from node.api.events.ignored_settings import IgnoredSettings
@@ -65,7 +68,8 @@ class TrialPassed(Exception):
 class Admission:
     """Decides whether a call may start and whether it may continue.
 
-    While authentication is disabled, it only resolves names in the caller's namespace.
+    While authentication is disabled, it only resolves names in the caller's namespace. `gate` is
+    called lazily, because the gate needs services that need this object.
     """
 
     def __init__(
@@ -78,6 +82,7 @@ class Admission:
         events: EventLog,
         counters: NodeCounters,
         transient: TransientDirectory,
+        gate: Callable[[], Gate],
     ) -> None:
         self.mode = options.mode
         self.is_enabled = options.mode is not AuthMode.DISABLED
@@ -92,6 +97,7 @@ class Admission:
         self.events = EventReader(access, events)
         self.ignored_settings = IgnoredSettings(access, events)
         self._access = access
+        self._gate = gate
         self._authenticator = authenticator
         self._audit = audit
         self._audits_changes = self.is_enabled or options.audit_file is not None
@@ -104,6 +110,10 @@ class Admission:
         self._forwards_due = asyncio.Event()
         self._reviewed_changes = 0  # the catalog's `access_changes` at the last review
         self.watchers: dict[Callable[[], None], None] = {}  # called when rights may have changed
+
+    @property
+    def gate(self) -> Gate:
+        return self._gate()
 
     async def admit(self, operation: str, context: RequestContext) -> Ticket:
         """Authenticates the caller. The ticket must be used as a context manager at once."""
@@ -197,16 +207,17 @@ class Admission:
         return self._call(operation, (rule, *more), lambda t, request: serve(request, t.context))
 
     def change[Q: Message, R](
-        self, operation: str, serve: Serve[Q, R], rule: Rule, *more: Rule
+        self,
+        operation: str,
+        serve: Serve[Q, R],
+        rule: Rule,
+        *more: Rule,
+        effect: Effect | None = None,
     ) -> ApiCall[Q, R]:
-        """Works like `query` for an administrative change, which the audit log records. If it
-        removes data or changes its limits, so does the event log."""
-
-        def observed(request: Q, context: RequestContext) -> Awaitable[R]:
-            return self.changes.observe(
-                operation, request, context, lambda: serve(request, context)
-            )
-
+        """Works like `query` for a change, which passes the gate and which the audit log records.
+        Raises KeyError unless node/api/consent/descriptions.py says what the operation removes."""
+        self.gate.describer(operation)
+        observed = partial(self.gate.run, operation, serve, effect=effect)
         if not self._audits_changes:
             return self.query(operation, observed, rule, *more)
 
@@ -242,9 +253,11 @@ class Admission:
         audited: Message,
         needs: Callable[[], Iterable[Permission]],
         run: Callable[[], Awaitable[R]],
+        effect: Effect | None = None,
     ) -> R:
         """Admits and runs a change that is not an RPC. The audit log shows `audited` for it."""
-        return await self.change(operation, lambda *_: run(), lambda *_: needs())(audited, context)
+        call = self.change(operation, lambda *_: run(), lambda *_: needs(), effect=effect)
+        return await call(audited, context)
 
     def download[Q: Message, M: Message](
         self,
@@ -362,7 +375,7 @@ class Admission:
         self, operation: str, rules: tuple[Rule, ...], run: Callable[[Ticket, Q], Awaitable[R]]
     ) -> ApiCall[Q, R]:
         async def call(request: Q, context: RequestContext) -> R:
-            with AS_REFUSALS, await self.admit(operation, context) as ticket:
+            with AS_REFUSALS, await self.admit(context.preview or operation, context) as ticket:
                 await self.authorize(ticket, request, *rules)
                 if context.trial is not None:
                     context.authorizer = context.trial
@@ -372,6 +385,8 @@ class Admission:
                     raise RequestRefused("NODE_DRAINING", "the node is shutting down")
                 self._running_calls += 1
                 try:
+                    if context.preview:
+                        return cast(R, await self.gate.preview(operation, request, context))
                     return await run(ticket, request)
                 except RequestRefused as refused:
                     self.events.explain(refused, request, context)

@@ -11,11 +11,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 
-from google.protobuf.message import Message
-
 from cluster.controller.model import OperationKind
 from node.api.access import dead_letter_rights
-from node.api.access.admission import AS_REFUSALS, Admission, Serve
+from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.authors import authorship_of
 from node.api.access.queue_rights import forwarding_rights
 from node.api.access.rules import (
@@ -31,7 +29,6 @@ from node.api.access.rules import (
     IMPORT_ALL,
     READ_TOPIC,
     AccessRule,
-    Rule,
     denied,
 )
 from node.api.access.trace_access import redact, trace_rule
@@ -40,7 +37,6 @@ from node.api.admin.problems.service import judged_cluster
 from node.api.admin.redrives import sources_of
 from node.api.admin.service import AdminService
 from node.api.auth.permissions import Action, Permission
-from node.api.consent.guard import RequireConsent, guarded
 from node.api.context import RequestContext
 from node.api.redis_streams.keys import StreamKeysApi
 from node.api.topics.definitions import DefinitionsApi
@@ -49,10 +45,8 @@ from node.api.topics.topology import TopologyApi
 from node.base.rpc.call import Deadline
 from node.delivery.dead_letters.selection import decode_arguments, only_queue_of
 from node.messaging.routing.barrier import TopologyBarrier
-from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_access import FRESH_S
 from node.store.metadata.partition_router import full_name
-from node.store.metadata.protection_checks import require_discardable
 from node.store.metadata.topics.declared_changes import ROUTE_PATHS
 from node.store.metadata.topics.model import namespace_of
 from quorumq.v1 import admin_pb2 as pb
@@ -75,9 +69,7 @@ class AdminApi:
         admission: Admission,
         connections: ConnectionApi,
         barrier: TopologyBarrier,
-        require_consent: RequireConsent,
     ) -> None:
-        self._require_consent = require_consent
         self._admission = admission
         self._catalog = admission.catalog
         self._catch_up = service.topology.catch_up
@@ -95,9 +87,6 @@ class AdminApi:
         self._add_cluster_calls(service, admission)
         self._add_monitoring_calls(service, admission)
 
-    def _guarded[Q: Message, R](self, serve: Serve[Q, R]) -> Serve[Q, R]:
-        return guarded(self._require_consent, serve)
-
     def _add_topic_calls(self, service: AdminService, admission: Admission) -> None:
         query = admission.query
         change = admission.change
@@ -105,9 +94,9 @@ class AdminApi:
         partitions = service.partitions
         self.create_topic = change("CreateTopic", topics.create_topic, CREATE_TOPIC)
         self.alter_topic = change(
-            "AlterTopic", self._guarded(topics.alter_topic), *ALTER_TOPIC_RULES
+            "AlterTopic", topics.alter_topic, AccessRule(None, "name"), _alter_topic_rule
         )
-        self.delete_topic = change("DeleteTopic", self._guarded(topics.delete_topic), DELETE_TOPIC)
+        self.delete_topic = change("DeleteTopic", topics.delete_topic, DELETE_TOPIC)
         self.describe_topic = query(
             "DescribeTopic",
             partial(self._describe_topic, service),
@@ -146,13 +135,13 @@ class AdminApi:
         )
         self.alter_subscription = change(
             "AlterSubscription",
-            self._guarded(subscriptions.alter_subscription),
-            *alter_subscription_rules(self._catalog),
+            subscriptions.alter_subscription,
+            _DEFINE_SUBSCRIPTION,
+            _DEAD_LETTER_TARGET,
+            self._route_rule,
         )
         self.delete_subscription = change(
-            "DeleteSubscription",
-            self._guarded(subscriptions.delete_subscription),
-            _DEFINE_SUBSCRIPTION,
+            "DeleteSubscription", subscriptions.delete_subscription, _DEFINE_SUBSCRIPTION
         )
         self.describe_subscription = query(
             "DescribeSubscription",
@@ -170,10 +159,10 @@ class AdminApi:
         kick_session = partial(consumers.kick_session, disconnect=self._disconnect)
         self.kick_session = change("KickSession", kick_session, _ADMIN_SUBSCRIPTION)
         self.seek = change("Seek", subscriptions.seek, _ADMIN_SUBSCRIPTION)
-        self.purge = change("Purge", self._guarded(partial(_purge, service)), _ADMIN_SUBSCRIPTION)
+        self.purge = change("Purge", partial(_purge, service), _ADMIN_SUBSCRIPTION)
         self.browse_records = admission.download("BrowseRecords", records.browse_records, CONSUME)
         self.cancel_records = change(
-            "CancelRecords", self._guarded(partial(_cancel_records, service)), _ADMIN_SUBSCRIPTION
+            "CancelRecords", partial(_cancel_records, service), _ADMIN_SUBSCRIPTION
         )
         # `redrive` adds a last rule, which depends on the request, and so builds the call.
         self._start_redrive = partial(_start_redrive, service)
@@ -204,11 +193,8 @@ class AdminApi:
         self.describe_consumer_group = query(
             "DescribeConsumerGroup", groups.describe_group, AUTHENTICATED
         )
-        # The coordinator checks the rights, and audits the deletion.
         self.delete_consumer_group = query(
-            "DeleteConsumerGroup",
-            self._guarded(partial(delete_consumer_group, groups.groups)),
-            AUTHENTICATED,
+            "DeleteConsumerGroup", partial(self._delete_group, service), AUTHENTICATED
         )
         self.get_statistics = query(
             "GetStatistics", service.statistics.get_statistics, AccessRule(None, "topics")
@@ -269,6 +255,14 @@ class AdminApi:
             response.topic.denied_sources.extend(topic.denied_sources)
         return response
 
+    async def _delete_group(
+        self, service: AdminService, request: pb.DeleteConsumerGroupRequest, context: RequestContext
+    ) -> pb.DeleteConsumerGroupResponse:
+        """The coordinator checks the rights and passes the gate, but does not get the consent."""
+        if request.consent:
+            await self._admission.gate.check_call("DeleteConsumerGroup", request, context)
+        return await delete_consumer_group(service.groups.groups, request, context)
+
     async def redrive(
         self, request: pb.RedriveRequest, context: RequestContext
     ) -> pb.RedriveResponse:
@@ -301,6 +295,17 @@ class AdminApi:
                 raise denied(f"{who} lacks the right 'produce' on a source of {name}")
             request.allowed_topics.extend(sources)
         yield from dead_letter_rights.redrive_source_rights(request, context)
+
+    def _route_rule(
+        self, request: pb.AlterSubscriptionRequest, context: RequestContext
+    ) -> Iterator[Permission]:
+        if any(path in ROUTE_PATHS for path in request.update_mask.paths):
+            name = full_name(context.qualify(request.topic))
+            topic = self._catalog.topic_by_name(name)
+            row = topic and self._catalog.subscription_by_name(topic.number, request.name)
+            policy = pb.SubscriptionConfig.FromString(row.settings).policy if row else None
+            declaration = DeclareQueueRequest(config=request.config.declared, policy=policy)
+            yield from forwarding_rights(self._catalog, namespace_of(name), declaration)
 
     def _operation_rule(
         self,
@@ -364,11 +369,6 @@ async def _get_operation(
 async def _start_redrive(
     service: AdminService, request: pb.RedriveRequest, context: RequestContext
 ) -> pb.RedriveResponse:
-    if request.discard and not request.dry_run:
-        access = service.redrives.access
-        name = request.dead_letter_topic or request.selection.dead_letter_topic
-        topic = await access.topic(name, None, Deadline.of(context))
-        require_discardable(access.catalog, topic, request)
     return await service.redrives.start(request, context, authorship_of(context.principal))
 
 
@@ -397,38 +397,3 @@ def _alter_topic_rule(
     changed = {field.name for field, _ in request.config.ListFields()}
     only_grows = changed.union(request.update_mask.paths) == {"partitions"}
     yield from AccessRule(Action.ALTER if only_grows else Action.ADMIN, "name")(request, context)
-
-
-def alter_subscription_rules(catalog: TopicCatalog) -> tuple[Rule, ...]:
-    def route_rule(
-        request: pb.AlterSubscriptionRequest, context: RequestContext
-    ) -> Iterator[Permission]:
-        if any(path in ROUTE_PATHS for path in request.update_mask.paths):
-            name = full_name(context.qualify(request.topic))
-            topic = catalog.topic_by_name(name)
-            row = topic and catalog.subscription_by_name(topic.number, request.name)
-            policy = pb.SubscriptionConfig.FromString(row.settings).policy if row else None
-            declaration = DeclareQueueRequest(config=request.config.declared, policy=policy)
-            yield from forwarding_rights(catalog, namespace_of(name), declaration)
-
-    return _DEFINE_SUBSCRIPTION, _DEAD_LETTER_TARGET, route_rule
-
-
-# The preview of a change needs the same rights as the change.
-ALTER_TOPIC_RULES = AccessRule(None, "name"), _alter_topic_rule
-REMOVAL_RULES: dict[str, tuple[Rule, ...]] = {  # by the fields of PreviewRemovalRequest
-    "seek": (_ADMIN_SUBSCRIPTION,),
-    "purge": (_ADMIN_SUBSCRIPTION,),
-    "cancel_records": (_ADMIN_SUBSCRIPTION,),
-    "delete_topic": (DELETE_TOPIC,),
-    "delete_subscription": (_DEFINE_SUBSCRIPTION,),
-    "delete_records": (_DELETE_RECORDS,),
-    "delete_consumer_group": (AUTHENTICATED,),  # It counts only what the caller may describe.
-    "redrive": (
-        AccessRule(None, "dead_letter_topic"),
-        AccessRule(None, "selection.dead_letter_topic"),
-        AccessRule(None, "source_topic"),
-        _redrive_topic_rule,
-        dead_letter_rights.redrive_body_rights,
-    ),
-}

@@ -16,7 +16,6 @@ from node.log.topics import AdminTopics
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.former_queues import with_former_queue
 from node.store.metadata.partition_router import full_name
-from node.store.metadata.protection_checks import require_unprotected_records
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics.kafka_configs import with_kafka_configs
 from node.store.metadata.topics.model import SETTINGS_BYTES_MAX, Topic
@@ -83,8 +82,6 @@ class TopicDefinitions:
             if topic.settings_version != request.settings_version:
                 text = f"the settings of {topic.name} were changed at the same time"
                 raise RequestRefused("OPERATION_CONFLICT", text, retriable=True)
-            if request.deletes_remote:
-                require_unprotected_records(self.access.catalog, topic)
             _, command = self.topics.alter_command(topic.name, topic.topic_id, alter)
             return replace(command, settings=_settings(command.settings, request.kafka_configs))
 

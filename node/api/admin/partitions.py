@@ -17,7 +17,6 @@ from node.log.read.offsets import Offsets, check_queries
 from node.log.read.request import check_message_bytes
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter
-from node.store.metadata.protection_checks import require_unprotected_records
 from node.store.metadata.public_rows import described_topic
 from node.store.metadata.workers import worker_of
 from quorumq.v1 import admin_pb2 as pb
@@ -132,7 +131,6 @@ class AdminPartitions:
         ]
         topic_id = request.topic_id if request.HasField("topic_id") else None
         topic = await self.router.topic(request.topic, topic_id, deadline)
-        require_unprotected_records(self.access.catalog, topic)
         await self.offsets.resolve(topic, queries, deadline)
         last = max(cutoff.partition for cutoff in request.before)
         topic = await self.router.with_partition(topic, last, deadline)

@@ -17,6 +17,9 @@ from cluster.controller.model import Operation, OperationKind, OperationState
 from node.api.admin.dead_letter_summary import DeadLetterSummaries, require_kept_letters
 from node.api.admin.operations import AdminOperations
 from node.api.admin.scans import OFFSET_MAX
+from node.api.consent.counting import RemovalCounter
+from node.api.consent.effects import Kind, Part, Records
+from node.api.events.requests import part_of_topic
 from node.base.background.timing import RETRY_S, poll_until
 from node.base.consent import counted_ends, parsed
 from node.base.filters.cel import FilterError, search_filter
@@ -32,7 +35,6 @@ from node.delivery.dead_letters.selection import (
     names_records,
 )
 from node.delivery.dead_letters.targets import TargetFinder
-from node.delivery.subscriptions.views import SubscriptionViews
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter, full_name
@@ -42,7 +44,6 @@ from node.store.metadata.topics.model import Subscription, SubscriptionKind, Top
 from quorumq.v1 import admin_pb2 as pb
 
 REDRIVE_BYTES_MAX = 16_384  # of a request: the catalog keeps it for a day
-_COUNT_TIMEOUT_S = 2.0
 SOURCES_BYTES_MAX = 12_000  # The operation stores their names.
 _SEARCH_TIMEOUT_S = 5.0
 
@@ -53,7 +54,7 @@ class AdminRedrives:
 
     router: PartitionRouter
     access: CatalogAccess
-    views: SubscriptionViews
+    removals: RemovalCounter
     operations: AdminOperations
 
     async def start(
@@ -80,7 +81,7 @@ class AdminRedrives:
         if counted_ends(request.consent, topic.topic_id) is not None:
             shown = parsed(request.consent).resources[topic.topic_id]
             if not (shown.messages or shown.is_incomplete):
-                raise RequestRefused("RECORD_NOT_FOUND", "the preview has found no dead letter")
+                raise RequestRefused("RECORD_NOT_FOUND", "the preview has found no record")
             if not shown.is_incomplete:
                 resolved.max_records = min(shown.messages, request.max_records or shown.messages)
         if request.source_topic:
@@ -92,7 +93,7 @@ class AdminRedrives:
         is_hidden = not call.may_list(resolved.source_topic, request.source_subscription or None)
         if not (request.discard or is_hidden):
             await self._require_source(request, deadline)
-        steps_total = await self._prepare_move(topic, resolved, deadline)
+        steps_total = await self._prepare_move(topic, resolved, call)
         size = resolved.ByteSize() - len(resolved.value)
         if size > REDRIVE_BYTES_MAX:
             text = f"has {size} bytes with all filters, {REDRIVE_BYTES_MAX} are allowed"
@@ -120,9 +121,8 @@ class AdminRedrives:
             cancel = pb.CancelOperationRequest(operation_id=operation_id)
             await self.operations.cancel_operation(cancel, call)
             return None
-        found_none = operation.reason == "RECORD_NOT_FOUND"
-        is_counted = found_none or operation.state == OperationState.SUCCEEDED
-        return operation.steps_done if is_counted else None
+        # It also fails if some records cannot be moved, and has then counted the others.
+        return None if operation.state == OperationState.CANCELLED else operation.steps_done
 
     async def _require_source(self, request: pb.RedriveRequest, deadline: Deadline) -> None:
         """Raises RequestRefused if the request names a source that does not exist."""
@@ -149,11 +149,10 @@ class AdminRedrives:
             check_within("selection.records.offset", record.offset, 0, OFFSET_MAX)
         return topic
 
-    async def _prepare_move(
-        self, topic: Topic, wanted: pb.RedriveRequest, deadline: Deadline
-    ) -> int:
+    async def _prepare_move(self, topic: Topic, wanted: pb.RedriveRequest, call: Call) -> int:
         """Completes the names in `wanted`, and returns how many records it is expected to move, or
         0 if that is not known. Raises RequestRefused."""
+        deadline = Deadline.of(call)
         if bool(wanted.destination_topic) != bool(wanted.destination_subscription):
             raise bad_request("destination_topic", "and destination_subscription go together")
         if not is_move(wanted):
@@ -176,7 +175,8 @@ class AdminRedrives:
             self._refuse_concurrent_redrive(topic)
         if wanted.moves_backlog and (wanted.filter or names_records(wanted)):
             return len(wanted.selection.records)
-        count = await self._count_unsettled(topic, queue, deadline)
+        part = Part(part_of_topic(topic.name, queue.name), Records.UNSETTLED)
+        count = (await self.removals.count(Kind.MOVES, part, call)).impact.deleted_messages
         return min(count, wanted.max_records or count)
 
     def _refuse_concurrent_redrive(self, topic: Topic) -> None:
@@ -184,14 +184,6 @@ class AdminRedrives:
             if running.kind == OperationKind.REDRIVE and running.owner == topic.number:
                 text = f"{running.operation_id} is moving records of {topic.name}"
                 raise RequestRefused("OPERATION_CONFLICT", f"{text}: wait for it, or cancel it")
-
-    async def _count_unsettled(self, topic: Topic, queue: Subscription, deadline: Deadline) -> int:
-        """Counts a queue's records in the partitions that answer in time."""
-        describe = pb.DescribeSubscriptionRequest(name=queue.subscription_id)
-        within = Deadline(min(_COUNT_TIMEOUT_S, deadline.left_s() / 2))
-        answers = await self.router.ask_all(topic.group_ids, self.views.describe, describe, within)
-        partitions = (answer for answer in answers if not isinstance(answer, RequestRefused))
-        return sum(partition.backlog_records + partition.leased_records for partition in partitions)
 
     async def _queue(self, topic: str, name: str, deadline: Deadline) -> Subscription:
         _, row = await self.access.subscription(topic, name, None, deadline)

@@ -22,6 +22,7 @@ from node.api.admin.redrives import AdminRedrives
 from node.api.admin.statistics import AdminStatistics
 from node.api.admin.trace.operations import TraceOperations
 from node.api.admin.trace.service import AdminTraces
+from node.api.consent.counting import RemovalCounter
 from node.base.counters import NodeCounters
 from node.base.node_warnings import NodeWarnings
 from node.delivery.kafka_groups.locator import CoordinatorLocator
@@ -87,7 +88,6 @@ class AdminService:
         self.operations = AdminOperations(
             cluster, router, access, self.cluster.leader_view, replication
         )
-        self.redrives = AdminRedrives(router, access, subscription_views, self.operations)
         self.partitions = AdminPartitions(cluster, router, access, offsets, views)
         self.placement = AdminPlacement(cluster, router, access, self.topics, disk)
         self.definitions = TopicDefinitions(access, self.topics, self.placement, self.partitions)
@@ -95,6 +95,8 @@ class AdminService:
         self.subscriptions = AdminSubscriptions(
             access=access, router=router, offsets=offsets, views=subscription_views, pauses=pauses
         )
+        self.removals = RemovalCounter(self.subscriptions, self.partitions)
+        self.redrives = AdminRedrives(router, access, self.removals, self.operations)
         consumer_views = ConsumerViews(router, find_queue, owners, stream_groups)
         groups = CoordinatorLocator(cluster, router)
         self.consumers = AdminConsumers(

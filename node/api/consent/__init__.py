@@ -1,1 +1,1 @@
-"""Previews the calls that remove messages, and refuses those that lack consent."""
+"""The gate that every mutating call passes. README.md shows how a call describes its effect."""

@@ -1,9 +1,7 @@
-"""Applies one rule to the calls that remove messages, whichever client has sent it.
+"""Checks protection, counts, compares the consent and writes the event, for every mutating call.
 
-A change of settings that would remove messages needs `allow_data_loss`, or the `consent` of a
-preview. A call that plainly deletes or purges needs neither, but is held to a `consent` that it
-has. node/base/consent.py explains that value. Policies and seeks have their preview at hand, and
-call that module themselves.
+A call whose name does not say that it removes messages needs `allow_data_loss`, or the `consent` of
+a preview (node/base/consent.py). A plain deletion or purge is held to a `consent` if it has one.
 
 Traffic continues between this check and the change, except that purges stop at counted offsets.
 The check asks the leaders of partitions, and the change is an entry in the catalog's log, so no log
@@ -12,102 +10,124 @@ orders it against their appends. Only stopping the publishers first would close 
 
 from __future__ import annotations
 
-from copy import deepcopy
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
+from typing import Any
 
 from google.protobuf.message import Message
 
-from node.api.admin.mqtt.requests import qualified
-from node.api.admin.service import AdminService
-from node.api.consent.removals import RemovalPreviews
+from node.api.auth.permissions import Action, Permission
+from node.api.consent.counting import RemovalCounter, impact_of
+from node.api.consent.effects import Effect, Kind, Part
 from node.api.context import RequestContext
-from node.api.provisioning.preview import impact_of_declaration, impact_of_row
-from node.base.consent import counted_ends, parsed, require_consent, require_covered
+from node.api.events.changes import ChangeEvents
+from node.api.events.requests import find_target
+from node.base.consent import require_consent, require_counted, require_covered
 from node.base.rpc.call import Deadline
-from node.messaging.policies.service import PolicyService
-from node.messaging.queues.service import NamedQueues
-from node.messaging.queues.spec import spec_of
-from node.store.metadata.protection_checks import require_unprotected_records
-from quorumq.v1 import admin_pb2 as pb
-from quorumq.v1.mqtt_pb2 import (
-    MQTT_DIRECTION_IN,
-    DeleteMqttMappingRequest,
-    DeleteMqttSessionRequest,
-    SetMqttMappingRequest,
-)
-from quorumq.v1.queues_pb2 import DeclareQueueRequest, DeleteQueueRequest, PurgeQueueRequest
+from node.base.rpc.fan_out import ask_each
+from node.messaging.policies.impact_estimate import PlannedChange
+from node.messaging.policies.protected_losses import ProtectedLosses
+from node.messaging.policies.report import ImpactReport
+from node.store.metadata.protection import Protection
+from node.store.metadata.protection_checks import backlog_protection, protection_of, refusal_by
+from quorumq.v1.policies_pb2 import PolicyImpact
 
-_DELETIONS = (
-    pb.DeleteTopicRequest,
-    pb.DeleteSubscriptionRequest,
-    pb.DeleteConsumerGroupRequest,
-    pb.CancelRecordsRequest,
-    DeleteQueueRequest,
-    DeleteMqttSessionRequest,
-    DeleteMqttMappingRequest,
-)
+type Describe = Callable[[Any, RequestContext], Awaitable[Effect]]
 
 
 @dataclass(eq=False, repr=False)
-class ConsentGate:
-    admin: AdminService
-    policies: PolicyService
-    queues: NamedQueues
-    removals: RemovalPreviews
+class Gate:
+    """Takes authorized requests. Its methods raise RequestRefused."""
 
-    async def check(self, request: Message, context: RequestContext) -> None:
-        """Raises RequestRefused if an authorized request lacks consent, or is invalid."""
-        if isinstance(request, _DELETIONS) and request.consent:
-            impact = await self.removals.of(request, context)
-            require_covered(request.consent, impact, "this deletion")
-        if isinstance(request, DeleteMqttMappingRequest | SetMqttMappingRequest):
-            await self._check_protected_mapping(request, context)
-        match request:
-            case pb.AlterTopicRequest(allow_data_loss=False, validate_only=False):
-                topic = await self.admin.topics.planned_topic(deepcopy(request), context)
-                require_consent(request, await impact_of_row(self.policies, topic, context))
-            case pb.AlterSubscriptionRequest(allow_data_loss=False):
-                row = await self.admin.subscriptions.planned_subscription(request, context)
-                require_consent(request, await impact_of_row(self.policies, row, context))
-            case DeclareQueueRequest(allow_data_loss=False) if request.HasField("policy"):
-                await self._check_own_policy(request, context)
-            case pb.PurgeRequest() | PurgeQueueRequest() if request.consent:
-                await self._check_purge(request, context)
-            case SetMqttMappingRequest(allow_data_loss=False, mapping=mapping):
-                if mapping.direction == MQTT_DIRECTION_IN:
-                    deletion = DeleteMqttMappingRequest(mapping=mapping)
-                    require_consent(request, await self.removals.of(deletion, context))
+    describer: Callable[[str], Describe]  # of an operation
+    counter: RemovalCounter
+    losses: ProtectedLosses
+    events: ChangeEvents
 
-    async def _check_protected_mapping(
-        self, request: DeleteMqttMappingRequest | SetMqttMappingRequest, context: RequestContext
-    ) -> None:
-        """Ending an outbound mapping deletes its subscription, with the records that wait there."""
-        is_deletion = isinstance(request, DeleteMqttMappingRequest)
-        if is_deletion or request.mapping.direction == MQTT_DIRECTION_IN:
-            mapping = qualified(request.mapping, context)
-            name = await self.removals.mappings.outbound_topic(mapping, Deadline.of(context))
-            catalog = self.policies.router.catalog
-            if name and (topic := catalog.topic_by_name(name)):
-                require_unprotected_records(catalog, topic)
+    async def run[Q: Message, R](
+        self,
+        operation: str,
+        serve: Callable[[Q, RequestContext], Awaitable[R]],
+        request: Q,
+        context: RequestContext,
+        effect: Effect | None = None,
+    ) -> R:
+        """Serves a call. It passes its `effect` only if the request does not determine that."""
+        effect = effect or await self.describer(operation)(request, context)
+        impact = await self.check(effect, request, context)
+        served: Any = effect.resolved or request
+        run = partial(serve, served, context)
+        response = await self.events.observe(operation, effect, request, context, run)
+        if impact is not None and hasattr(response, "impact"):
+            response.impact.CopyFrom(impact)
+        return response
 
-    async def _check_own_policy(
-        self, request: DeclareQueueRequest, context: RequestContext
-    ) -> None:
-        key = context.queue_key(request.name, request.namespace)
-        queue = await self.queues.declarations.current(key, context)
-        if queue is not None and queue.subscription_config.policy != request.policy:
-            self.queues.check_declaration(key, request.name, spec_of(request))
-            require_consent(request, await impact_of_declaration(self.policies, request, context))
+    async def preview(
+        self, operation: str, request: Message, context: RequestContext
+    ) -> PolicyImpact:
+        effect = await self.describer(operation)(request, context)
+        await self.require_unprotected(effect, context)
+        return await self._count(effect, context)
 
-    async def _check_purge(
-        self, request: pb.PurgeRequest | PurgeQueueRequest, context: RequestContext
-    ) -> None:
-        """Refuses a purge of other queues than those shown, before any of them is purged."""
-        impact = await self.removals.of(request, context)
-        present = parsed(impact.consent).resources
-        for resource_id in present:
-            counted_ends(request.consent, resource_id)
-        # An exclusive queue has no offsets.
-        has_offsets = all(resource.end_offsets for resource in present.values())
-        if not has_offsets:
-            require_covered(request.consent, impact, "this purge")
+    async def check(
+        self, effect: Effect, request: Any, context: RequestContext
+    ) -> PolicyImpact | None:
+        """Refuses what a protection forbids or the consent does not cover. Returns the count, if
+        that was needed."""
+        await self.require_unprotected(effect, context)
+        if effect.needs_consent and getattr(request, "validate_only", False):
+            return await self._count(effect, context)
+        if effect.needs_consent and not request.allow_data_loss:
+            impact = await self._count(effect, context)
+            require_consent(request, impact, effect.kind)
+            return impact
+        consent = getattr(request, "consent", b"")
+        # A search is too slow to repeat. It stops at the counted offsets, and so finds no more.
+        is_search = any(part.count_selected for part in effect.parts)
+        if consent and effect.kind is Kind.DELETES:
+            require_covered(consent, await self._count(effect, context), effect.kind)
+        elif consent and effect.kind is Kind.PURGES and not is_search:
+            require_counted(consent, await self._count(effect, context), effect.kind)
+        return None
+
+    async def check_call(self, operation: str, request: Message, context: RequestContext) -> None:
+        """Checks a call whose event another one writes."""
+        await self.check(await self.describer(operation)(request, context), request, context)
+
+    async def require_unprotected(self, effect: Effect, context: RequestContext) -> None:
+        for part in effect.parts:
+            if (protection := self._protection(effect.kind, part)) is None:
+                continue
+            if effect.kind is not Kind.SEEKS:
+                raise refusal_by(protection)
+            if (await self._count(effect, context)).may_delete_data:
+                raise refusal_by(protection, "this seek would skip messages")
+        if effect.planned is not None:
+            await self.losses.check(effect.planned, Deadline.of(context).half(), context.may_list)
+
+    def _protection(self, kind: Kind, part: Part) -> Protection | None:
+        catalog = self.losses.catalog
+        if kind is Kind.MOVES or not part.records:
+            return None
+        if (target := find_target(catalog, part.resource)) is None:
+            return None  # The service reports that.
+        found = protection_of(catalog, target.topic, target.subscription)
+        return found if kind is Kind.DELETES else found or backlog_protection(catalog, target.topic)
+
+    async def _count(self, effect: Effect, context: RequestContext) -> PolicyImpact:
+        if effect.planned is not None:
+            impact = (await self.estimate(effect.planned, context)).concluded()
+        else:
+            count = partial(self.counter.count, effect.kind, call=context)
+            impact = impact_of(await ask_each(effect.parts, count))
+        impact.warnings.extend(effect.warnings)
+        return impact
+
+    async def estimate(self, planned: PlannedChange, context: RequestContext) -> ImpactReport:
+        report = await self.losses.estimator.estimate(planned, Deadline.of(context).half())
+        for resource in report.affected().values():
+            right = Permission(Action.DESCRIBE, resource.topic, resource.subscription or None)
+            if resource.topic and not context.has(right):  # Dead letters have led there.
+                resource.queue = resource.topic = resource.subscription = ""
+        return report

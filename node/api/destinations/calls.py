@@ -432,7 +432,8 @@ class DestinationApi:
                 self._queues.delete, key, request, context, owner=None, check=lambda _: None
             )
             # The audit log has one entry for the subscriber, but each queue has its own messages.
-            await self._admission.changes.observe("DeleteQueue", request, context, run)
+            gate = self._admission.gate
+            await gate.run("DeleteQueue", lambda *_: run(), AuditedQueue(name=key), context)
 
         async def delete_members() -> None:
             """Repeats the search, which is bounded. Each name is deleted only once, so the loop

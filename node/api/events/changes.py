@@ -1,25 +1,25 @@
 """Writes to the event log what an administrative change did to messages or to their limits.
 
-Admission passes the changes of every protocol through `ChangeEvents.observe`.
+The gate passes the changes of every protocol through `ChangeEvents.observe`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, replace
-from enum import Enum, auto
 from functools import partial
 from typing import Any
 
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
+from node.api.consent.effects import Effect, Kind
 from node.api.context import RequestContext
-from node.api.events.requests import find_target, named_in, part_of_topic
+from node.api.events.requests import find_target
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_each
+from node.delivery.dead_letters.selection import task_of
 from node.log.events.service import EventLog
 from node.log.events.writer import WAIT_S
 from node.store.metadata.catalog_access import CatalogAccess
@@ -32,16 +32,14 @@ from node.store.metadata.events.model import (
 )
 from node.store.metadata.events.names import topic_resource
 from node.store.metadata.events.resources import Target
-from node.store.metadata.objects.model import QUEUE_KIND
 from node.store.metadata.policies.matching import lifts_protection, policies_of, policy_key
 from node.store.metadata.policies.precedence import QUEUE_FIELDS, TOPIC_LIMITS
 from node.store.metadata.public_rows import topic_config
 from node.store.metadata.topics.delivery_controls import CONTROL_FIELDS
-from node.store.metadata.topics.model import RETAINED_TOPIC, SHARED_TOPIC
+from node.store.metadata.topics.model import SHARED_TOPIC
 from node.store.metadata.topics.subscription_settings import with_defaults
 from node.v1.definitions_pb2 import RenameStreamRequest
 from node.v1.event_log_pb2 import MessageCount
-from node.v1.objects_pb2 import AuditedObject
 from quorumq.v1 import (
     admin_pb2,
     mirrors_pb2,
@@ -72,37 +70,6 @@ _LIMITS = frozenset(
 _CLUSTER = EventResource(Scope.CLUSTER)
 
 
-class _Effect(Enum):
-    """States what an operation may do to the queue, topic or subscription that it names."""
-
-    DELETES = auto()
-    REMOVES_MESSAGES = auto()
-    SEEKS = auto()
-    ALTERS = auto()
-
-
-_EFFECTS = {
-    "DeleteQueue": _Effect.DELETES,
-    "DeleteExclusiveQueue": _Effect.DELETES,
-    "DeleteTopic": _Effect.DELETES,
-    "DeleteSubscription": _Effect.DELETES,
-    "DeleteMqttSession": _Effect.DELETES,
-    "DeleteGroup": _Effect.DELETES,
-    "OffsetDelete": _Effect.DELETES,
-    "DeleteShareGroupOffsets": _Effect.DELETES,
-    "RenameTopic": _Effect.DELETES,  # the topic that has the new name
-    "Purge": _Effect.REMOVES_MESSAGES,
-    "PurgeQueue": _Effect.REMOVES_MESSAGES,
-    "CancelRecords": _Effect.REMOVES_MESSAGES,
-    "DeleteRecords": _Effect.REMOVES_MESSAGES,
-    "Seek": _Effect.SEEKS,
-    "ResetOffsets": _Effect.SEEKS,
-    "AlterShareGroupOffsets": _Effect.SEEKS,
-    "AlterTopic": _Effect.ALTERS,
-    "AlterSubscription": _Effect.ALTERS,
-    "UpdateQueue": _Effect.ALTERS,
-    "DeclareQueue": _Effect.ALTERS,
-}
 _LIFTS = "it lifts the protection of this policy"
 _IN_DOUBT = "the request did not finish, and may have taken effect"
 
@@ -111,6 +78,7 @@ _IN_DOUBT = "the request did not finish, and may have taken effect"
 class _Before:
     """Holds what is known of a resource just before an operation."""
 
+    kind: Kind
     event: StoredEvent  # still without the outcome and the caller
     target: Target | None = None  # its catalog rows; None if it is missing or an exclusive queue
     count: MessageCount | None = None  # None if its messages were not counted
@@ -133,13 +101,16 @@ class ChangeEvents:
     async def observe[R](
         self,
         operation: str,
+        effect: Effect,
         request: Message,
         context: RequestContext,
         run: Callable[[], Awaitable[R]],
     ) -> R:
         """Runs an authorized operation, whose name and request are those of the audit log."""
-        named = _resources(operation, request, context)
-        states_before = await ask_each(named, partial(self._before, operation)) if named else []
+        # The response to a purge has one count for all its queues.
+        parts = effect.parts[:1] if effect.kind is Kind.PURGES else effect.parts
+        look = partial(self._before, operation, effect.kind)
+        states_before = await ask_each([part.resource for part in parts], look) if parts else []
         is_lifting = self._lifts_protection(request, context)
         caller = caller_of(context)  # The connection may have closed by the end.
         try:
@@ -174,58 +145,38 @@ class ChangeEvents:
         policies = policies_of(self._access.catalog).policies
         return any(policy_key(old) == key and lifts_protection(old, new) for old in policies)
 
-    async def _before(self, operation: str, named: EventResource) -> _Before:
-        catalog = self._access.catalog
-        is_known = find_target(catalog, named) or catalog.object_by_name(QUEUE_KIND, named.topic)
-        if not is_known and operation != "DeclareQueue":
-            await self._access.fresh(Deadline(WAIT_S))  # Another node may just have created it.
-        if (target := find_target(catalog, named)) is None:
+    async def _before(self, operation: str, kind: Kind, named: EventResource) -> _Before:
+        if (target := find_target(self._access.catalog, named)) is None:
             held = None
-            if self.count_exclusive and _EFFECTS[operation] is _Effect.DELETES:
+            if self.count_exclusive and kind is Kind.DELETES:
                 held = await self.count_exclusive(named.topic)
             count = None if held is None else MessageCount(remaining=held)
-            return _Before(StoredEvent(operation, named), count=count)
-        event = target.event(operation)
-        if _EFFECTS[operation] in (_Effect.DELETES, _Effect.SEEKS):
-            return _Before(event, target, await self.log.count(target))
-        return _Before(event, target)
+            return _Before(kind, StoredEvent(operation, named), count=count)
+        count = await self.log.count(target) if kind in (Kind.DELETES, Kind.SEEKS) else None
+        return _Before(kind, target.event(operation), target, count)
 
     async def _after(self, before: _Before, response: object) -> StoredEvent | None:
         """Returns the event for a successful operation, or None if there is nothing to record."""
         event = before.event
         target = before.target
         current = target.current() if target else None  # None if it has been deleted
-        match _EFFECTS[event.operation]:
-            case _Effect.DELETES if isinstance(response, queues_pb2.DeleteQueueResponse):
+        match before.kind:
+            case Kind.DELETES if isinstance(response, queues_pb2.DeleteQueueResponse):
                 return _queue_deletion(before, response) if response.existed else None
-            case _Effect.DELETES if target and not current:
+            case Kind.DELETES if target and not current:
                 return _deletion(before)
-            case _Effect.REMOVES_MESSAGES if (removed := _removed(response)) is not None:
+            case Kind.PURGES if (removed := _removed(response)) is not None:
                 return replace(event, messages=removed)
-            case _Effect.SEEKS if current:
+            case Kind.SEEKS if current:
                 after = await self.log.count(current)
                 if before.count is None or after is None:
                     return event
                 skipped = max(0, after.passed - before.count.passed)
                 return replace(event, messages=skipped)
-            case _Effect.ALTERS if target and current and current != target:
+            case Kind.ALTERS if target and current and current != target:
                 detail = describe_difference(_own_limits(target), _own_limits(current))
                 return replace(event, detail=detail) if detail else None
         return None
-
-
-def _resources(operation: str, request: Message, context: RequestContext) -> list[EventResource]:
-    if operation not in _EFFECTS:
-        return []
-    if isinstance(request, AuditedObject):  # a Kafka group, with a subscription in each topic
-        return [part_of_topic(topic, request.name) for topic in request.topics]
-    has_policy = isinstance(request, queues_pb2.DeclareQueueRequest) and request.HasField("policy")
-    if operation == "DeclareQueue" and not has_policy:
-        return []  # Nothing else in a declaration changes an existing queue.
-    with suppress(RequestRefused):  # The service reports a bad name.
-        if (named := named_in(request, context)) is not None:
-            return [named]
-    return []
 
 
 def _deletion(before: _Before) -> StoredEvent:
@@ -248,7 +199,7 @@ def _in_doubt(before: _Before) -> StoredEvent | None:
     """Returns the event for an operation that failed with an unknown outcome."""
     if before.target is None:
         return None
-    if before.target.current() is None and _EFFECTS[before.event.operation] is _Effect.DELETES:
+    if before.target.current() is None and before.kind is Kind.DELETES:
         return _deletion(before)
     return replace(before.event, detail=_IN_DOUBT)
 
@@ -261,6 +212,8 @@ def _removed(response: object) -> int | None:
             return response.purged_records
         case admin_pb2.DeleteRecordsResponse():
             return response.deleted_records
+        case mqtt_pb2.DeleteRetainedMessagesResponse():
+            return response.deleted_count or None
         case admin_pb2.CancelRecordsResponse():
             cancelled = sum(one.outcome == SETTLEMENT_OUTCOME_SETTLED for one in response.results)
             return cancelled + response.discarded_dead_letters
@@ -305,9 +258,6 @@ def _administrative_events(
             namespace = context.resolve_namespace(request.namespace)
             exchange = EventResource(Scope.EXCHANGE, namespace, request.name)
             yield StoredEvent(operation, exchange, deleted=True)
-        case mqtt_pb2.DeleteRetainedMessagesRequest() if response.deleted_count:
-            topic = topic_resource(f"{request.namespace}/{RETAINED_TOPIC}")
-            yield StoredEvent(operation, topic, messages=response.deleted_count)
         case mqtt_pb2.DeleteMqttMappingRequest(mapping=mapping) if response.existed:
             resource = EventResource(Scope.NAMESPACE, mapping.namespace)
             yield StoredEvent(operation, resource, detail=_describe_fields(mapping))
@@ -317,13 +267,7 @@ def _administrative_events(
         case RenameStreamRequest() if response and request.name != request.new_name:
             yield StoredEvent(operation, topic_resource(request.name), detail="it got another name")
         case admin_pb2.RedriveRequest(dry_run=False):
-            verb = "discards" if request.discard else "moves"
-            queue = request.subscription
-            what = f"messages of {queue}" if request.moves_backlog else "dead letters"
-            detail = f"operation {response.operation.operation_id} {verb} {what}"
-            if request.HasField("value"):
-                (at,) = request.selection.records
-                detail += f", and replaces the body of {at.partition}:{at.offset}"
+            detail = f"operation {response.operation.operation_id} is to {task_of(request)}"
             yield StoredEvent(operation, topic_resource(response.operation.topic), detail=detail)
         case admin_pb2.RecoverPartitionRequest():
             detail = f"partition {request.partition} may have lost its latest records"

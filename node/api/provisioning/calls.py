@@ -30,7 +30,6 @@ from node.api.provisioning.listing import SQS_ATTRIBUTE, ResourceListing
 from node.api.provisioning.preview import CallPreview
 from node.api.provisioning.trial import CallTrial, effects_rule
 from node.api.queues.calls import Queue, QueueApi, QueueChange, QueueSpec
-from node.base.consent import require_consent
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
 from node.log.topics import AdminTopics
@@ -73,7 +72,7 @@ class ProvisioningApi:
         self._admit_change = query("PutResource", self._check, self._rights)
         trial = CallTrial([self, self._admin, *self._other_apis], self._topics.router, self._usage)
         self.check_calls = query("CheckCalls", trial.check, effects_rule)
-        self._preview = CallPreview(trial, self._policies, self._queues)
+        self._preview = CallPreview(trial, self._policies, self._queues, self._admission.gate)
         self.preview_calls = query("PreviewCalls", self._preview.of_calls, AUTHENTICATED)
 
     async def put_resource(
@@ -166,11 +165,7 @@ class ProvisioningApi:
             alteration.validate_only = True
             with ignoring(*tolerated):
                 await self._topics.alter_topic(alteration, context)
-        if request.validate_only:
-            return current, await self._preview.of_resource(request, context)
-        if not request.allow_data_loss:
-            require_consent(request, await self._preview.of_resource(request, context))
-        return current, None
+        return current, await self._preview.check_resource(request, context)
 
     def _find(self, wanted: pb.Resource, context: RequestContext) -> pb.Resource | None:
         """Returns the existing resource with the wanted name, or None. Raises RequestRefused if a

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from node.api.auth.permissions import Action, Permission
+from node.api.consent.effects import Effect, Kind
+from node.api.consent.gate import Gate
 from node.api.context import RequestContext
 from node.api.exchanges.topology_listing import stored_exchange, with_arguments
 from node.api.provisioning import rules
@@ -14,19 +15,18 @@ from node.api.queues.calls import QueueApi
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, check_within
 from node.base.work.pace import paced
-from node.messaging.policies.impact_estimate import Estimate
-from node.messaging.policies.protected_losses import refuse_protected_losses
-from node.messaging.policies.service import PolicyService
+from node.messaging.policies.impact_estimate import PlannedChange
+from node.messaging.policies.service import PolicyService, named_by
 from node.messaging.queues.replicated.directory import QueueDirectory
 from node.messaging.routing.topology import check_binding
 from node.store.metadata.objects.model import QUEUE_KIND
 from node.store.metadata.planned import PlannedCatalog
 from node.store.metadata.topics.delivery_controls import with_kept_controls
-from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic, namespace_of
-from node.store.metadata.topics.subscription_settings import stored
+from node.store.metadata.topics.model import SubscriptionKind, namespace_of
+from node.store.metadata.topics.subscription_settings import stored, with_own_policy
 from node.v1 import provisioning_pb2 as pb
 from quorumq.v1.admin_pb2 import SubscriptionConfig
-from quorumq.v1.policies_pb2 import Policy, PolicyImpact
+from quorumq.v1.policies_pb2 import PolicyImpact
 from quorumq.v1.queues_pb2 import DeclareQueueRequest
 
 
@@ -35,14 +35,14 @@ class CallPreview:
     trial: CallTrial
     policies: PolicyService
     queues: QueueApi
+    gate: Gate
 
     async def of_calls(
         self, request: pb.PreviewCallsRequest, context: RequestContext
     ) -> pb.PreviewCallsResponse:
         check_within("calls", len(request.calls), 0, rules.PREVIEWED_CALLS_MAX)
-        deadline = Deadline(Deadline.of(context).left_s() / 2)
-        await self.policies.current(deadline)
-        plan = _Plan(self.policies, context, deadline)
+        await self.policies.current(Deadline.of(context).half())
+        plan = _Plan(self.policies, context)
         async for call in paced(request.calls):
             try:
                 await self.trial.authorize(call, context)
@@ -52,73 +52,34 @@ class CallPreview:
             except RequestRefused:  # A refused call changes nothing.
                 if request.fails_if_refused:
                     raise
-        report = (await plan.estimate(counts_own_settings=True)).report
-        impact = report.concluded(planned=plan.new_ids)
+        report = await self.gate.estimate(plan.change, context)
+        impact = report.concluded(planned=plan.change.catalog.new_ids)
         response = pb.PreviewCallsResponse(impact=impact, routes=report.routes)
         for key, resource in report.affected().items():
             response.resources.add(impact=resource, is_endangered=key in report.endangered)
         return response
 
-    async def of_resource(
+    async def check_resource(
         self, request: pb.PutResourceRequest, context: RequestContext
-    ) -> PolicyImpact:
-        plan = _Plan(self.policies, context, Deadline(Deadline.of(context).left_s() / 2))
+    ) -> PolicyImpact | None:
+        """Passes the change of a resource through the gate as a whole, before any of its steps."""
+        plan = _Plan(self.policies, context)
         plan.put_resource(request.resource)
-        return await plan.impact(counts_own_settings=True)
-
-
-async def impact_of_row(
-    policies: PolicyService, altered: Topic | Subscription, context: RequestContext
-) -> PolicyImpact:
-    """Estimates what a topic or subscription loses if it gets the settings of `altered`."""
-    plan = _Plan(policies, context, Deadline(Deadline.of(context).left_s() / 2))
-    plan.put_row(altered)
-    return await plan.impact(counts_own_settings=True)
-
-
-async def impact_of_declaration(
-    policies: PolicyService, request: DeclareQueueRequest, context: RequestContext
-) -> PolicyImpact:
-    """Estimates what an existing queue loses if it gets the request's own policy."""
-    plan = _Plan(policies, context, Deadline(Deadline.of(context).left_s() / 2))
-    await plan.add(pb.PlannedCall(declare_queue=request))
-    return await plan.impact()
+        effect = Effect(Kind.ALTERS, planned=plan.change, needs_consent=True)
+        return await self.gate.check(effect, request, context)
 
 
 class _Plan:
     """Makes calls on a planned catalog. Its methods raise RequestRefused."""
 
-    def __init__(
-        self, policies: PolicyService, context: RequestContext, deadline: Deadline
-    ) -> None:
+    def __init__(self, policies: PolicyService, context: RequestContext) -> None:
         self._policies = policies
         self._context = context
-        self._deadline = deadline
+        self._deadline = Deadline.of(context).half()
         self._catalog = PlannedCatalog(policies.router.catalog)
-        self.new_ids = self._catalog.new_ids
         self._present_queues = QueueDirectory(policies.router.catalog)
-        self._now_ms = policies.wall_ms()
-        self._namespaces: set[str] = set()  # in which the calls may affect any queue
-
-    async def estimate(self, *, counts_own_settings: bool = False) -> Estimate:
-        estimate = await self._policies.estimator.estimate(
-            self._catalog,
-            self._namespaces,
-            self._now_ms,
-            self._deadline,
-            counts_own_settings=counts_own_settings,
-        )
-        for resource in estimate.report.affected().values():
-            right = Permission(Action.DESCRIBE, resource.topic, resource.subscription or None)
-            if resource.topic and not self._context.has(right):  # Dead letters have led there.
-                resource.queue = resource.topic = resource.subscription = ""
-        return estimate
-
-    async def impact(self, *, counts_own_settings: bool = False) -> PolicyImpact:
-        """Refuses what a protection forbids, so that nobody is asked to confirm it."""
-        estimate = await self.estimate(counts_own_settings=counts_own_settings)
-        refuse_protected_losses(estimate, self._context.may_list)
-        return estimate.report.concluded()
+        self._namespaces: set[str] = set()
+        self.change = PlannedChange(self._catalog, policies.wall_ms(), self._namespaces)
 
     async def add(self, call: pb.PlannedCall) -> None:
         catalog = self._catalog
@@ -160,16 +121,11 @@ class _Plan:
             case "set_policy":
                 request.policy.namespace = self._enter(request.policy.namespace)
                 self._policies.prepare(request.policy)
-                await self._policies.plan(catalog, request.policy, self._now_ms, self._deadline)
+                await self._policies.plan(self.change, request.policy, self._deadline)
             case "delete_policy":
-                named = Policy(name=request.name, is_operator=request.is_operator)
-                named.namespace = self._enter(request.namespace)
-                await self._policies.plan(
-                    catalog, named, self._now_ms, self._deadline, deletes=True
-                )
-
-    def put_row(self, row: Topic | Subscription) -> None:
-        self._catalog.put(row)
+                request.namespace = self._enter(request.namespace)
+                named = named_by(request)
+                await self._policies.plan(self.change, named, self._deadline, deletes=True)
 
     def put_resource(self, wanted: pb.Resource) -> None:
         catalog = self._catalog
@@ -201,9 +157,7 @@ class _Plan:
         if row is None:
             self.put_resource(wanted)
         elif request.HasField("policy"):
-            config = SubscriptionConfig.FromString(row.settings)
-            config.policy.CopyFrom(request.policy)
-            self._catalog.put(replace(row, settings=stored(config)))
+            self._catalog.put(replace(row, settings=with_own_policy(row.settings, request.policy)))
 
     def _enter(self, given: str) -> str:
         """Resolves the namespace of a call, and notes it for the estimate."""

@@ -16,7 +16,6 @@ from node.api.access.rules import require
 from node.api.admin.held_space import HeldSpace
 from node.api.admin.ranking import Ranking
 from node.api.auth.permissions import Action, Permission
-from node.api.consent.guard import RequireConsent
 from node.api.context import RequestContext
 from node.api.queues.census import QueueCensus, QueueTotals
 from node.api.queues.listing import QueueListing
@@ -51,9 +50,8 @@ class QueueApi(NamedQueueApi):
         admission: Admission,
         ranking: Ranking,
         held_space: HeldSpace,
-        require_consent: RequireConsent,
     ) -> None:
-        super().__init__(service, admission, held_space, require_consent)
+        super().__init__(service, admission, held_space)
         self._declarations = service.declarations
         self._directory = service.declarations.directory
         self._ranking = ranking

@@ -20,7 +20,6 @@ from node.api.access.queue_rights import (
 from node.api.access.rules import require
 from node.api.admin.held_space import HeldSpace
 from node.api.auth.permissions import Action, Permission
-from node.api.consent.guard import RequireConsent, guarded
 from node.api.context import RequestContext
 from node.api.destinations.directory import DestinationDirectory, subscriber_of
 from node.base.rpc.errors import RequestRefused
@@ -30,7 +29,6 @@ from node.messaging.queues.service import NamedQueues
 from node.messaging.queues.spec import spec_of
 from node.messaging.queues.transient.owner import QueueLocked, QueueOwner
 from node.store.metadata.catalog import TopicCatalog
-from node.store.metadata.protection_checks import require_unprotected
 from node.store.metadata.survey import is_surveyed
 from node.store.metadata.topics.model import namespace_of
 from node.store.metadata.topics.names import escape
@@ -63,13 +61,8 @@ class NamedQueueApi:
     """
 
     def __init__(
-        self,
-        service: NamedQueues,
-        admission: Admission,
-        held_space: HeldSpace | None = None,
-        require_consent: RequireConsent | None = None,
+        self, service: NamedQueues, admission: Admission, held_space: HeldSpace | None = None
     ) -> None:
-        self._require_consent = require_consent
         self._service = service
         self._held_space = held_space  # None in an API whose protocols cannot purge
         self._admission = admission
@@ -104,7 +97,7 @@ class NamedQueueApi:
             replaces_arguments,
         )
         rule = partial(self._declare_rule, is_server_named)
-        call = self._admission.change(operation, guarded(self._require_consent, declare), rule)
+        call = self._admission.change(operation, declare, rule)
         return await call(request, context)
 
     async def get_queue(
@@ -125,8 +118,7 @@ class NamedQueueApi:
         is_own = owner is not None and any(queue.name == request.name for queue in owner.queues)
         operation = "DeleteExclusiveQueue" if is_own else "DeleteQueue"
         rule = self._rule(Action.ADMIN)
-        delete = guarded(self._require_consent, partial(self._delete, owner))
-        call = self._admission.change(operation, delete, rule)
+        call = self._admission.change(operation, partial(self._delete, owner), rule)
         return await call(request, context)
 
     async def purge_queue(
@@ -136,8 +128,7 @@ class NamedQueueApi:
         owner: QueueOwner | None = None,
     ) -> pb.PurgeQueueResponse:
         rule = self._rule(Action.ADMIN if request.force else Action.CONSUME)
-        purge = guarded(self._require_consent, partial(self._purge, owner))
-        call = self._admission.change("PurgeQueue", purge, rule)
+        call = self._admission.change("PurgeQueue", partial(self._purge, owner), rule)
         return await call(request, context)
 
     def shared_count(self) -> int:
@@ -260,12 +251,6 @@ class NamedQueueApi:
         queue = await self._find(request, action, context, owner)
         # GetQueue counts the messages of member queues for such a caller, so these are purged too.
         members = self._members.of(queue) if queue is not None and owner is None else []
-        for member in members:
-            require_on_queue(action, context, member)
-            catalog = self._admission.catalog
-            if topic := catalog.topic_by_name(member.resource):
-                row = catalog.subscription_by_name(topic.number, member.subscription)
-                require_unprotected(catalog, row)
         count = None if queue is None else await queue.purge(context, request.consent)
         if count is None:
             raise _no_queue(request, context)

@@ -21,6 +21,7 @@ from node.api.access.ticket import Ticket
 from node.api.auth.namespace_usage import NamespaceUsage
 from node.api.auth.permissions import Action, Permission
 from node.api.auth.quotas import Traffic
+from node.api.consent.effects import NO_EFFECT, removal_from
 from node.api.context import RequestContext
 from node.api.redis_streams.arrivals import TopicArrivals
 from node.api.redis_streams.keys import key_of_stream
@@ -56,7 +57,6 @@ from node.partition.redis_streams.ids import pack_id as pack_id
 from node.partition.redis_streams.ids import unpack_id as unpack_id
 from node.store.metadata.partition_router import PartitionRouter, require_topic
 from node.store.metadata.protection import records_protection
-from node.store.metadata.protection_checks import require_unprotected_records
 from node.store.metadata.topics.model import SubscriptionKind, Topic
 from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica import codec
@@ -241,7 +241,7 @@ class StreamEntriesApi:
             if may_trim:
                 await authorize_removal(self._admission, ticket, topic, found)
             if any(entry.trim is not None for entry in drafts):
-                require_unprotected_records(self._router.catalog, found)
+                await self._admission.gate.require_unprotected(removal_from(found.name), context)
             self._usage.check(found.name)
             writer = EntryWriter(
                 self._service, self._admission, found, group_id, context, may_trim=may_trim
@@ -306,9 +306,9 @@ class StreamEntriesApi:
         with AS_REFUSALS, await self._admission.admit("DeleteRecords", context) as ticket:
             await authorize_removal(self._admission, ticket, topic)
             found, group_id = await self._find(ticket, topic, partition, (_QUALIFY,))
-            if not change.HasField("set_id"):
-                require_unprotected_records(self._router.catalog, found)
-            result = await remove(self._admission, ticket, found, partial(send, found, group_id))
+            effect = NO_EFFECT if change.HasField("set_id") else removal_from(found.name)
+            run = partial(send, found, group_id)
+            result = await remove(self._admission, ticket, found, effect, run)
             if change.HasField("trim"):
                 report_trim(self._admission, context, found, result.removed)
             else:

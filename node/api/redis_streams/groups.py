@@ -20,7 +20,9 @@ from node.api.access.ticket import Ticket
 from node.api.admin.calls import AdminApi
 from node.api.auth.permissions import Action, Permission
 from node.api.auth.quotas import Traffic
+from node.api.consent.effects import Effect, Kind, Part, removal_from
 from node.api.context import RequestContext
+from node.api.events.requests import part_of_topic
 from node.api.redis_streams.removal import (
     authorize_removal,
     remove,
@@ -48,7 +50,7 @@ from node.partition.redis_streams.ids import ID_MAX
 from node.store.metadata.events.resources import Target
 from node.store.metadata.partition_router import full_name
 from node.store.metadata.protection import subscription_protection
-from node.store.metadata.protection_checks import refusal_by, require_unprotected_records
+from node.store.metadata.protection_checks import refusal_by
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.store.metadata.topics.subscription_settings import LEASED_RECORDS_MAX
 from node.v1 import pending_pb2 as own
@@ -227,12 +229,14 @@ class StreamGroupApi:
             return self._service.step(group, step, room, is_confined=is_confined)
 
         if step.kind == _Step.KIND_SET_ID:
+            named = part_of_topic(context.qualify(ref.topic), ref.name)
             return await self._admission.run_change(
                 "Seek",
                 context,
                 audited=admin.SeekRequest(topic=context.qualify(ref.topic), subscription=ref.name),
                 needs=lambda: [Permission(Action.ADMIN, context.qualify(ref.topic), ref.name)],
                 run=partial(self._in_group, ref, context, partial(self._seek, step, context, run)),
+                effect=Effect(Kind.SEEKS, [Part(named)]),  # It has an id, and no offset.
             )
         operation = "Ack" if step.kind in _SETTLING else "Pull"
         with AS_REFUSALS, await self._admission.admit(operation, context) as ticket:
@@ -278,8 +282,8 @@ class StreamGroupApi:
         topic = self._access.catalog.topic_by_name(full_name(ticket.context.qualify(ref.topic)))
         if topic is None or group.group_id not in topic.group_ids:
             raise RequestRefused("TOPIC_NOT_FOUND", f"{ref.topic} was deleted")
-        require_unprotected_records(self._access.catalog, topic)
-        reply = await remove(self._admission, ticket, topic, partial(run, group))
+        effect = removal_from(topic.name)
+        reply = await remove(self._admission, ticket, topic, effect, partial(run, group))
         report_deletions(self._admission, ticket.context, topic, reply.result.outcomes)
         return reply
 

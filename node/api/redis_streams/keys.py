@@ -14,6 +14,7 @@ from node.api.access.renaming_rights import check_renaming
 from node.api.access.rules import CREATE_TOPIC, DELETE_TOPIC, require
 from node.api.admin.service import AdminService
 from node.api.auth.permissions import Action, Permission
+from node.api.consent.effects import removal_from
 from node.api.context import RequestContext
 from node.api.topics.topology import TopologyApi
 from node.base.rpc.call import Deadline
@@ -24,7 +25,6 @@ from node.messaging.routing.barrier import TopologyBarrier
 from node.store.metadata.listing import Scan, key_prefixes, scan_topics
 from node.store.metadata.listing_pages import before_bookmark, bookmark, bookmarked_number
 from node.store.metadata.partition_router import require_topic
-from node.store.metadata.protection_checks import require_unprotected_records
 from node.store.metadata.shared.model import SharedRows
 from node.store.metadata.survey import is_surveyed
 from node.store.metadata.topics.model import Topic, namespace_of
@@ -126,9 +126,9 @@ class StreamKeysApi:
     async def create(self, name: str, key: bytes, context: RequestContext) -> None:
         await self._create(own.DefineStreamRequest(name=name, redis_key=key), context)
 
-    def require_unprotected(self, topic: Topic) -> None:
+    async def require_unprotected(self, topic: Topic, context: RequestContext) -> None:
         """Raises RequestRefused if a topic, which the caller may see, is protected."""
-        require_unprotected_records(self._catalog, topic)
+        await self._admission.gate.require_unprotected(removal_from(topic.name), context)
 
     async def delete(self, topic: Topic, context: RequestContext) -> bool:
         """Returns False if another client has deleted it already."""

@@ -8,6 +8,7 @@ from dataclasses import replace
 from node.api.access.admission import Admission
 from node.api.access.ticket import Ticket
 from node.api.auth.permissions import Action, Permission
+from node.api.consent.effects import Effect
 from node.api.context import RequestContext
 from node.api.events.changes import caller_of
 from node.api.redis_streams.keys import key_of_stream
@@ -38,11 +39,16 @@ async def authorize_removal(
 
 
 async def remove[T](
-    admission: Admission, ticket: Ticket, topic: Topic, run: Callable[[], Awaitable[T]]
+    admission: Admission,
+    ticket: Ticket,
+    topic: Topic,
+    effect: Effect,
+    run: Callable[[], Awaitable[T]],
 ) -> T:
     """Authorizes and runs a removal. It is audited, unless Redis clients created the topic."""
     if key_of_stream(topic) is not None:
         await authorize_removal(admission, ticket, topic.name, topic)
+        await admission.gate.require_unprotected(effect, ticket.context)
         return await run()
     return await admission.run_change(
         "DeleteRecords",
@@ -50,6 +56,7 @@ async def remove[T](
         audited=DeleteRecordsRequest(topic=topic.name, topic_id=topic.topic_id),
         needs=lambda: _rights(topic.name, topic),
         run=run,
+        effect=effect,
     )
 
 

@@ -266,17 +266,17 @@ class GroupApi(GroupCalls):
         Kafka has no request for a reset, and a consumer that assigns its own partitions sends the
         same commit. Only the client id tells them apart, as in Java's `adminclient-1`.
         """
-        changes = self._admission.changes
         if _is_admin_client(context):
             named = AuditedObject(name=key, topics=sorted({topic for topic, _ in offsets}))
             reset = partial(run, is_reset=True)
-            return await changes.observe("ResetOffsets", named, context, reset)
+            gate = self._admission.gate
+            return await gate.run("ResetOffsets", lambda *_: reset(), named, context)
         caller = caller_of(context)
         failures = await run()
         for topic in sorted({name[0] for name in offsets if name not in failures}):
             if target := find_target(self._admission.catalog, part_of_topic(topic, key)):
                 event = target.event("OffsetCommit", "a client outside the group set its offsets")
-                changes.log.add(replace(event, caller=caller, is_continuous=True))
+                self._admission.changes.log.add(replace(event, caller=caller, is_continuous=True))
         return failures
 
     async def fetch_offsets(

@@ -54,7 +54,8 @@ class ShareGroupApi(GroupCalls):
             others = [key for key in starts if key[0] not in readable and key not in denied]
             denied |= self._denied_partitions(operation, context, Action.ADMIN, group, others)
             allowed = {key: start for key, start in starts.items() if key not in denied}
-            alter = partial(self._offsets.alter, term, group, allowed, principal, context)
+            check = partial(self._admission.gate.check_call, "Seek", context=context)
+            alter = partial(self._offsets.alter, term, group, allowed, principal, context, check)
             altered_topics = {topic for topic, _ in allowed}
             return denied | await self._audited(operation, group, context, alter, altered_topics)
 
@@ -71,7 +72,7 @@ class ShareGroupApi(GroupCalls):
             failures = {topic: why for (topic, _), why in denied.items()}
             allowed = [topic for topic in topics if topic not in failures]
             delete = partial(removal.delete_queues, term, group, allowed)
-            deleted = await self._audited(operation, group, context, delete)
+            deleted = await self._audited(operation, group, context, delete, allowed)
             text = "the group has no offsets in this topic"
             missing = GroupRefused(GroupError.UNKNOWN_TOPIC_OR_PARTITION, text)
             return failures | dict.fromkeys(set(allowed).difference(deleted), missing)

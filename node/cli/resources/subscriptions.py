@@ -132,7 +132,10 @@ add_control_commands(command, SUBSCRIPTIONS)
     help="queue: records are leased and settled individually. stream: records are consumed in"
     " order and positions are committed.",
 )
-@start_option(default="latest")
+@start_option(
+    callback=lambda ctx, param, value: value and parse_start(ctx, param, value),
+    show_default="latest, or earliest if skipped records would be deleted",
+)
 @option.flag(
     "--message-groups",
     default=None,
@@ -143,7 +146,7 @@ def create(
     topic: str,
     subscription: str,
     kind: Literal["queue", "stream"],
-    start: Start,
+    start: Start | None,
     more: tuple[str, ...],
     **given: Any,
 ) -> None:

@@ -25,7 +25,6 @@ from node.definitions.plan.state import ClusterState
 from node.definitions.plan.topology import PolicyKind, policy_after_deploy
 from node.definitions.plan.users import User, UserKind
 from node.definitions.preview.ordering import planned_call
-from node.messaging.mqtt.mappings.names import SUBSCRIPTION as MAPPING_SUBSCRIPTION
 from node.store.metadata.topics.delivery_controls import with_kept_controls
 from node.v1.provisioning_pb2 import (
     PutResourceRequest,
@@ -87,7 +86,7 @@ class ResourceKind(Kind[Resource]):
                 await call(methods.DELETE_QUEUE, request)
 
         name = planned_call(request).WhichOneof("request") or ""  # A preview has the same field.
-        count = partial(deletion_impact, self.client, value, **{name: request})
+        count = partial(deletion_impact, self.client, **{name: request})
         return Change("removed", delete, count=count, requests=[request], drops_storage=True)
 
 
@@ -210,9 +209,8 @@ class MappingKind(Kind[MqttMapping]):
         """Marks a change as deleting the records that the mapping has not yet sent to MQTT."""
         if not value.outbound_topic:
             return change
-        outbox = Resource(topic=value.outbound_topic, subscription=MAPPING_SUBSCRIPTION)
         deletion = mqtt_pb2.DeleteMqttMappingRequest(mapping=value)
-        count = partial(deletion_impact, self.client, outbox, delete_mqtt_mapping=deletion)
+        count = partial(deletion_impact, self.client, delete_mqtt_mapping=deletion)
         return replace(change, count=count, drops_storage=True)
 
 

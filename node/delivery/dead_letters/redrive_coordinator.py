@@ -22,7 +22,12 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, reason_of
 from node.delivery.dead_letters.letters import retry_after_s
 from node.delivery.dead_letters.redriver import Redriver
-from node.delivery.dead_letters.selection import decode_arguments, names_records, selected_offsets
+from node.delivery.dead_letters.selection import (
+    decode_arguments,
+    names_records,
+    selected_offsets,
+    task_of,
+)
 from node.log.events.service import EventLog
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.events.model import StoredEvent
@@ -260,9 +265,15 @@ class RedriveCoordinator:
             message=message,
         )
         await self.access.command(lambda: finish, c.Done, Deadline(_ASK_TIMEOUT_S))
-        if progress.count and not progress.wanted.dry_run:
-            name = "PurgeDeadLetters" if progress.wanted.discard else "Redrive"
-            verb = "discarded" if progress.wanted.discard else "moved"
-            detail = f"operation {operation.operation_id} has {verb} them"
-            resource = topic_resource(operation.owner_name)
-            self.events.add(StoredEvent(name, resource, messages=progress.count, detail=detail))
+        if not progress.wanted.dry_run:
+            self._log_end(operation, progress, message)
+
+    def _log_end(self, operation: Operation, progress: _Progress, message: str) -> None:
+        wanted = progress.wanted
+        outcome = "has succeeded" if progress.stuck is None else "has failed"
+        detail = f"operation {operation.operation_id} {outcome}, which was to {task_of(wanted)}"
+        if progress.stuck is not None:
+            detail += f": {message}"
+        name = "PurgeDeadLetters" if wanted.discard else "Redrive"
+        resource = topic_resource(operation.owner_name)
+        self.events.add(StoredEvent(name, resource, messages=progress.count, detail=detail))

@@ -28,6 +28,20 @@ def decode_arguments(arguments: bytes) -> pb.RedriveRequest:
     return request
 
 
+def task_of(request: pb.RedriveRequest) -> str:
+    """Says what an operation does, for its events. The text begins with a verb."""
+    what = f"messages of {request.subscription}" if request.moves_backlog else "dead letters"
+    if request.discard:
+        return f"discard {what}"
+    where = "the source"
+    if request.destination_topic:
+        where = f"{request.destination_subscription} of {request.destination_topic}"
+    if not request.HasField("value"):
+        return f"move {what} to {where}"
+    (at,) = request.selection.records
+    return f"replace the body of {at.partition}:{at.offset}, and move it to {where}"
+
+
 def is_move(request: pb.RedriveRequest) -> bool:
     """Returns whether the request has options that choose the records or their destination."""
     return bool(request.subscription or request.destination_topic or request.allowed_topics)

@@ -200,6 +200,17 @@ class TargetFinder:
             self._reachable[route] = [name for name in names if self._catalog.topic_by_name(name)]
         return self._reachable[route]
 
+    def topics_behind(self, route: StoredBinding | StoredExchange) -> list[str]:
+        """Returns the topics that a binding, or the alternate of an exchange, can lead to."""
+        if isinstance(route, StoredExchange):
+            exchanges = alternates_of(self._catalog, route)
+        elif route.queue_key:
+            return [_address_of_key(self._catalog, route.queue_key).topic]
+        else:
+            exchanges = [route.destination]
+        behind = (self.queues_behind(route.namespace, name, None) for name in exchanges)
+        return [queue.topic for queues in behind for queue in queues]
+
     def queues_behind(self, namespace: str, first: str, key: str | None) -> list[QueueAddress]:
         """Returns the queues that a message to the exchange `first` might reach.
 

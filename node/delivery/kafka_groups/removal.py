@@ -67,10 +67,7 @@ class GroupRemoval:
     async def _delete_subscriptions(
         self, term: CoordinatorTerm, group: HostedGroup, topics: set[str], deadline: Deadline
     ) -> list[str]:
-        """Returns the topics whose subscription was deleted. Deletes none if any is in use or
-        protected."""
-        for protection in (self._offsets.protections(group.key, topics)).values():
-            raise refusal_by(protection)
+        """Returns the topics whose subscription was deleted. Deletes none if any is in use."""
         subscribed = self._subscriptions(group, topics)
         offsets = await ask_each(
             subscribed, lambda pair: self._offsets.read_all(*pair, Deadline(_PROBE_TIMEOUT_S))

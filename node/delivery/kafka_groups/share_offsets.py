@@ -6,7 +6,7 @@ offset that the queue has not settled, and moving it is a seek.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -21,6 +21,8 @@ from node.delivery.kafka_groups.share_group import ShareGroupMachine
 from node.delivery.kafka_groups.share_queues import QueueAdmin, ShareQueues
 from node.delivery.kafka_groups.terms import STEP_S, CoordinatorTerm
 from quorumq.v1 import admin_pb2 as pb
+
+type CheckSeek = Callable[[pb.SeekRequest], Awaitable[None]]  # It raises RequestRefused.
 
 
 class ShareOffset(NamedTuple):
@@ -70,6 +72,7 @@ class ShareOffsets:
         starts: Mapping[PartitionName, int],
         principal: str,
         call: Call,
+        check: CheckSeek,
     ) -> Failures:
         """Creates the group and its queues if they are missing, and forgets what was delivered and
         settled from the new offsets on. Returns the partitions that failed."""
@@ -83,7 +86,7 @@ class ShareOffsets:
 
         async def alter_topic(name: str) -> Failures:
             try:
-                return await self._move(group, name, by_topic[name], call)
+                return await self._move(group, name, by_topic[name], call, check)
             except (GroupRefused, RequestRefused) as refused:
                 return {(name, partition): refused for partition in by_topic[name]}
 
@@ -96,7 +99,7 @@ class ShareOffsets:
         return failures
 
     async def _move(
-        self, group: HostedGroup, name: str, starts: Mapping[int, int], call: Call
+        self, group: HostedGroup, name: str, starts: Mapping[int, int], call: Call, check: CheckSeek
     ) -> Failures:
         deadline = Deadline(STEP_S)
         topic, subscription = await self._queues.ensure(group.key, name, deadline)
@@ -114,6 +117,7 @@ class ShareOffsets:
                 text = f"the start offset must be from 0 to {current.next_offset}"
                 failures[name, partition] = RequestRefused("OFFSET_OUT_OF_RANGE", text)
         if request.partitions:
+            await check(request)
             await self._subscriptions.seek(request, call)
         return failures
 

@@ -23,7 +23,6 @@ from node.partition.commands import CancelRecords, PurgeQueue, QueueSought, Reco
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter, propose
 from node.store.metadata.policies.queues import settings_with_policies
-from node.store.metadata.protection_checks import require_unprotected
 from node.store.replica.local import LocalReplica
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.messaging_pb2 import SETTLEMENT_OUTCOME_NOT_FOUND, StartPosition
@@ -117,7 +116,6 @@ class AdminRecords:
         self, request: pb.CancelRecordsRequest, deadline: Deadline
     ) -> pb.CancelRecordsResponse:
         topic, row = await queue_subscription(self._access, request, deadline)
-        require_unprotected(self._access.catalog, row)
         part = pb.CancelRecordsRequest(subscription=row.subscription_id, waiting_dead_letters=True)
         answers = await ask_each(
             topic.group_ids,

@@ -7,13 +7,11 @@ changes the catalog first, and then asks the leader of each partition (views.py)
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from cluster.controller import commands as c
 from node.base.accounts import total_account
-from node.base.consent import counted_ends, require_consent
-from node.base.impact_text import SEEK
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, ignoring
 from node.base.rpc.fan_out import ask_all, ask_each
@@ -22,14 +20,12 @@ from node.delivery.kafka_groups.locator import subscription_members
 from node.delivery.queue.pauses import QueuePauses
 from node.delivery.subscriptions.consumers import subscription_of
 from node.delivery.subscriptions.partition_pages import chosen_partitions
-from node.delivery.subscriptions.removal_counts import RemovalCount, impact_of
 from node.delivery.subscriptions.views import SubscriptionViews
 from node.log.read.offsets import Offsets, check_start
 from node.store.metadata.catalog_access import CatalogAccess, check_subscription_name
+from node.store.metadata.first_subscription import with_default_start
 from node.store.metadata.objects.group_records import belongs_to_group, refuse_active_group
 from node.store.metadata.partition_router import PartitionRouter, full_name
-from node.store.metadata.protection import subscription_protection
-from node.store.metadata.protection_checks import refusal_by, require_unprotected
 from node.store.metadata.public_rows import subscription_info
 from node.store.metadata.read_only import id_in
 from node.store.metadata.topics import commands as t
@@ -52,7 +48,6 @@ from quorumq.v1.messaging_pb2 import (
     PartitionPosition,
     StartPosition,
 )
-from quorumq.v1.policies_pb2 import PolicyImpact, ResourceImpact
 
 logger = logging.getLogger(__name__)
 
@@ -123,7 +118,7 @@ class AdminSubscriptions:
         if self.access.catalog.subscription_by_name(topic.number, request.name) is not None:
             return None
         # A partition that refused the start later would be left without the subscription.
-        start = request.start
+        start = with_default_start(self.access.catalog, topic, request.start)
         if start.offset:
             queries = [pb.OffsetQuery(partition=n, start=start) for n in range(topic.partitions)]
             await self.offsets.resolve(topic, queries, deadline)
@@ -132,7 +127,7 @@ class AdminSubscriptions:
             name=request.name,
             kind=SubscriptionKind(request.config.kind),
             settings=settings.stored(config),
-            start=request.start.SerializeToString(),
+            start=start.SerializeToString(),
         )
         with ignoring("ALREADY_EXISTS"):
             reply = await self.access.command(lambda: command, t.SubscriptionCreated, deadline)
@@ -219,7 +214,6 @@ class AdminSubscriptions:
         (node/log/maintenance.py). Nobody can read it meanwhile, because ids are never reused."""
         deadline = Deadline.of(call)
         topic, row = await subscription_of(self.access, request, deadline)
-        require_unprotected(self.access.catalog, row)
         await self.delete_row(row.subscription_id, deadline, closed)
         forget = pb.DeleteSubscriptionRequest(name=row.subscription_id)
         within = Deadline(min(FORGET_S, deadline.left_s()))
@@ -248,9 +242,7 @@ class AdminSubscriptions:
         """Resolves the target of every partition, and then moves them. Raises RequestRefused,
         with OUTCOME_UNKNOWN if only some were moved. A repeat then moves the others."""
         deadline = Deadline.of(call)
-        topic, row, results = await self._seek_targets(request, deadline)
-        if not request.allow_data_loss:
-            await self._require_seek_consent(request, topic, row, results, deadline)
+        topic, row, _, results = await self.seek_targets(request, call)
 
         async def ask(result: pb.OffsetResult) -> PartitionPosition:
             seek = pb.SeekRequest(
@@ -274,14 +266,11 @@ class AdminSubscriptions:
         positions = _moved(row, [answers[result.partition] for result in results])
         return pb.SeekResponse(positions=positions)
 
-    async def preview_seek(self, request: pb.SeekRequest, call: Call) -> PolicyImpact:
+    async def seek_targets(
+        self, request: pb.SeekRequest, call: Call
+    ) -> tuple[Topic, Subscription, dict[int, StartPosition], Sequence[pb.OffsetResult]]:
+        """Returns the requested start of each partition, and the offsets that these mean now."""
         deadline = Deadline.of(call)
-        topic, row, targets = await self._seek_targets(request, deadline)
-        return await self._skipped(topic, row, targets, deadline)
-
-    async def _seek_targets(
-        self, request: pb.SeekRequest, deadline: Deadline
-    ) -> tuple[Topic, Subscription, Sequence[pb.OffsetResult]]:
         topic, row = await subscription_of(self.access, request, deadline)
         await refuse_active_group(self.access, topic, row, or_share_group=True)
         queries = _seek_queries(request, topic)
@@ -291,63 +280,27 @@ class AdminSubscriptions:
         results = await self.offsets.resolve(topic, queries, deadline, by)
         last = max(query.partition for query in queries)
         topic = await self.router.with_partition(topic, last, deadline)
-        protection = subscription_protection(self.access.catalog, row)
-        if protection and (await self._skipped(topic, row, results, deadline)).may_delete_data:
-            raise refusal_by(protection, "this seek would skip messages")
-        return topic, row, results
+        return topic, row, {query.partition: query.start for query in queries}, results
 
-    async def _require_seek_consent(
-        self,
-        request: pb.SeekRequest,
-        topic: Topic,
-        row: Subscription,
-        targets: Sequence[pb.OffsetResult],
-        deadline: Deadline,
-    ) -> None:
-        """Lowers the targets to those of the preview, because the end of a busy topic has moved
-        since. Raises RequestRefused if the seek skips records without consent."""
-        if (ends := counted_ends(request.consent, row.subscription_id)) is not None:
-            for target in targets:
-                target.offset = min(target.offset, ends.get(target.partition, target.offset))
-        starts = {query.partition: query.start for query in _seek_queries(request, topic)}
-        harmless = ("earliest",) if request.consent else ("earliest", "latest")
-        risky = [one for one in targets if starts[one.partition].WhichOneof("at") not in harmless]
-        if risky:
-            require_consent(request, await self._skipped(topic, row, risky, deadline), "this seek")
+    async def count_passed(
+        self, info: pb.SubscriptionInfo, ends: Mapping[int, int], call: Call
+    ) -> int:
+        """Counts the stored records between a subscription's positions and these offsets."""
+        deadline = Deadline.of(call)
+        topic = self.access.topic_here(info.topic, info.topic_id)
 
-    async def _skipped(
-        self,
-        topic: Topic,
-        row: Subscription,
-        targets: Sequence[pb.OffsetResult],
-        deadline: Deadline,
-    ) -> PolicyImpact:
-        """Raises RequestRefused if a partition does not answer, as the seek itself would."""
-        wanted = pb.DescribeSubscriptionRequest(name=row.subscription_id)
-
-        async def describe(target: pb.OffsetResult) -> pb.SubscriptionPartition:
-            group_id = topic.group_ids[target.partition]
-            return await self.router.ask(group_id, self.views.describe, wanted, deadline)
-
-        async def count_passed(target: pb.OffsetResult) -> int:
-            group_id = topic.group_ids[target.partition]
-            start = StartPosition(offset=target.offset)
-            seek = pb.SeekRequest(subscription=row.subscription_id, start=start)
+        async def count(partition: int) -> int:
+            start = StartPosition(offset=ends[partition])
+            seek = pb.SeekRequest(subscription=info.subscription_id, start=start)
+            group_id = topic.group_ids[partition]
             return (await self.router.ask(group_id, self.views.count_passed, seek, deadline)).value
 
-        line = ResourceImpact(topic=topic.name, subscription=row.name, settings=[SEEK])
-        count = RemovalCount(row.subscription_id, line)
-        for target, progress in zip(targets, await ask_each(targets, describe), strict=True):
-            count.add_unsettled(progress, target.offset)
-        if line.is_upper_bound:  # Compaction may have emptied the skipped offsets.
-            count.limit_to(sum(await ask_each(targets, count_passed)))
-        return impact_of([count])
+        return sum(await ask_each(list(ends), count))
 
     async def purge(self, request: pb.PurgeRequest, call: Call) -> pb.PurgeResponse:
         """Moves the subscription past all records that are stored now. It fails as `seek` does."""
         deadline = Deadline.of(call)
         topic, row = await subscription_of(self.access, request, deadline)
-        require_unprotected(self.access.catalog, row)
         # A caller that keeps the sessions, as SQS does, means to purge a queue that is in use.
         await refuse_active_group(self.access, topic, row, or_share_group=not request.keep_sessions)
         chosen = list(dict.fromkeys(request.partitions)) or range(topic.partitions)

@@ -69,7 +69,7 @@ class SubscriptionViews:
         subscription_id = stored_id(self._router.catalog, local, request.name)
         if machine.positions.get(subscription_id) or machine.queues.get(subscription_id):
             return progress_of(local, subscription_id)
-        position = _start_offset(local, request.start)
+        position = start_offset(local, request.start)
         catalog = self._router.catalog
         topic = catalog.topic(local.topic)
         subscription = catalog.subscription_by_id(subscription_id)
@@ -274,7 +274,7 @@ async def _forget(
     return pb.SubscriptionPartition(partition=local.partition)
 
 
-def _start_offset(local: LocalReplica, start: messaging.StartPosition) -> int:
+def start_offset(local: LocalReplica, start: messaging.StartPosition) -> int:
     match start.WhichOneof("at"):
         case "offset":
             return start.offset

@@ -28,7 +28,7 @@ from node.delivery.queue.scheduling.delay import wall_times_ms
 from node.delivery.queue.scheduling.expiry import declared_expiries_ms
 from node.delivery.queue.scheduling.terms import priorities_of
 from node.partition.commands import ADDRESSED
-from node.partition.offset_bits import bits_at, lowest, offsets_of
+from node.partition.offset_bits import bits_at, lowest, offsets_of, range_bits
 from node.partition.queues.queue import Queue
 from node.store.metadata.topics.subscription_settings import QueueRules, QueueSettings
 from node.store.replica.local import LocalReplica
@@ -114,11 +114,25 @@ class BacklogScan:
         """Adds the messages that a setting removes to `letters`."""
         reason = DEATH_REASON_EXPIRED if setting in EXPIRIES else DEATH_REASON_MAXLEN
         for messages in self.removed[setting]:
+            yield from self._list(messages, reason)
+
+    def list_kept(self) -> Steps[None]:
+        """Adds the dead letters that the queue keeps for lack of a target to `letters`."""
+        for row in list(self.queue.kept_letters.values()):
+            reason = death_reason(row, self.settings)
+            for batch in self._batches(row.base_offset, row.base_offset + row.bits.bit_length()):
+                bits = row.bits << max(0, row.base_offset - batch.base_offset)
+                bits >>= max(0, batch.base_offset - row.base_offset)
+                bits &= range_bits(0, batch.record_count)
+                yield from self._list(Messages(batch, bits), reason)
+
+    def _list(self, messages: Messages, reason: DeathReason) -> Steps[None]:
+        if messages.bits and self._letters_bytes <= _LETTERS_BYTES_MAX:
             for record in (yield from self._read(messages)):
-                self._add_letter(record, reason)
-                if self._letters_bytes > _LETTERS_BYTES_MAX:
-                    return
+                if self._letters_bytes <= _LETTERS_BYTES_MAX:
+                    self._add_letter(record, reason)
                 yield
+        yield
 
     def list_waiting(self) -> Steps[None]:
         """Adds the dead letters that still wait for their target to `letters`."""

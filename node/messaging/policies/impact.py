@@ -10,8 +10,7 @@ Traffic continues meanwhile, so the result is not exact.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator
 from copy import deepcopy
 from functools import partial
 from typing import cast
@@ -25,9 +24,9 @@ from node.delivery.dead_letters.check import DeadLetterCheck
 from node.delivery.queue.leader.leader_link import FindQueue
 from node.messaging.policies import losses
 from node.messaging.policies.exclusive_queues import add_exclusive_queue
-from node.messaging.policies.impact_estimate import Estimate
+from node.messaging.policies.impact_estimate import Estimate, PlannedChange
 from node.messaging.policies.letters import Forecast, PlannedRouting
-from node.messaging.policies.stricter import looking_ahead
+from node.messaging.policies.report import ImpactReport
 from node.messaging.policies.sweeper import REMOVING_FIELDS
 from node.messaging.policies.topic_losses import topic_losses
 from node.messaging.policies.topic_scans import dedicated_topics, shared_topics
@@ -36,7 +35,6 @@ from node.messaging.queues.replicated.views import BrokerCall
 from node.messaging.queues.service import NamedQueues
 from node.store.metadata.events.resources import Target
 from node.store.metadata.partition_router import PartitionRouter
-from node.store.metadata.planned import PlannedCatalog
 from node.store.metadata.policies.matching import PolicySet, policies_of
 from node.store.metadata.policies.precedence import DEAD_LETTER_FIELDS
 from node.store.metadata.policies.queues import (
@@ -90,33 +88,23 @@ class ImpactEstimator:
         queue = self._queues.declarations.directory.get(key)
         return None if queue is None else self._catalog.subscription_by_id(queue.subscription_id)
 
-    async def estimate(
-        self,
-        planned: PlannedCatalog,
-        namespaces: Collection[str],
-        now_ms: int,
-        deadline: Deadline,
-        *,
-        counts_own_settings: bool = False,
-    ) -> Estimate:
-        """Examines the topics and queues that the plan alters, and all others in `namespaces`."""
-        catalog = self._catalog
-        estimate = Estimate(catalog, planned, now_ms, counts_own_settings=counts_own_settings)
-        rows = list(filter(None, planned.planned_subscriptions.values()))
-        altered = {*planned.planned_topics, *(row.topic for row in rows)}
-        async for number in paced(sorted(altered)):
-            if topic := catalog.topic(number):
-                await estimate.add_topic(topic)
-                _ask_for_stranded_keys(estimate, topic)
-        async for row in paced(rows):
-            if counts_own_settings and row.kind is SubscriptionKind.STREAM:
+    async def estimate(self, planned: PlannedChange, deadline: Deadline) -> ImpactReport:
+        """Examines the topics and queues that the plan alters, and all others in its namespaces."""
+        estimate = Estimate(self._catalog, planned.catalog, planned.now_ms)
+        altered = planned.catalog.altered_topics()
+        async for topic in paced(altered):
+            await estimate.add_topic(topic)
+            _ask_for_stranded_keys(estimate, topic)
+        async for row in paced(planned.catalog.planned_subscriptions.values()):
+            if row and row.kind is SubscriptionKind.STREAM:
                 estimate.add_stream(row)
-        listing_deadline = Deadline(deadline.left_s() / 2)
-        for namespace in sorted(namespaces):
-            await self._add_namespace(estimate, namespace, altered, listing_deadline)
-        await self._await_arrivals(estimate, Deadline(deadline.left_s() / 2))
+        examined = {topic.number for topic in altered}
+        listing_deadline = deadline.half()
+        for namespace in sorted(planned.namespaces):
+            await self._add_namespace(estimate, namespace, examined, listing_deadline)
+        await self._await_arrivals(estimate, deadline.half())
         await self.ask_leaders(estimate, deadline)
-        return estimate
+        return estimate.report
 
     async def _await_arrivals(self, estimate: Estimate, deadline: Deadline) -> None:
         """Lets the dead letters that are on their way reach the queues and topics that get less
@@ -235,7 +223,7 @@ class ImpactEstimator:
         ask = partial(self._ask, estimate, PlannedRouting(estimate.new, self._work), deadline)
         answers: dict[_Partition, tuple[PartitionImpact, Forecast]] = {}
         pending = list(estimate.questions.by_id)
-        forecasts: list[Forecast] = []
+        total = Forecast()
         rounds = 0
         while pending:
             partitions = [
@@ -255,10 +243,12 @@ class ImpactEstimator:
                 else:
                     answers[key, group_id] = result
             rounds += 1
-            forecasts = [forecast for _, forecast in answers.values() if forecast.stored_bytes]
-            pending = await _make_room(estimate, forecasts, empties=rounds > _EXACT_ROUNDS)
-            pending += await _make_room_in_topics(estimate, forecasts)
-        await _add_overflow(estimate, forecasts)
+            total = Forecast()
+            async for _, forecast in paced(answers.values()):
+                total.add_arrivals(forecast)
+            pending = await _make_room(estimate, total, empties=rounds > _EXACT_ROUNDS)
+            pending += await _make_room_in_topics(estimate, total)
+        await _add_overflow(estimate, total)
         async for (key, _), (answer, forecast) in paced(answers.items()):
             estimate.report.add_answer(key, answer)
             if forecast.is_endangered:
@@ -270,8 +260,6 @@ class ImpactEstimator:
         """Asks one leader. Its dead letters count as deleted unless they are known to be kept."""
         key, group_id = partition
         topic, row, request = estimate.questions.by_id[key]
-        if estimate.protection_of(key) and not estimate.old.is_passive(topic.number):
-            request = looking_ahead(request)
         answer = await self._router.ask(group_id, self._losses, request, deadline)
         total = answer.dead_lettered_messages
         if row is None or not total:
@@ -302,6 +290,8 @@ class ImpactEstimator:
         self, local: LocalReplica, request: PartitionImpactRequest
     ) -> PartitionImpact:
         catalog = self._catalog
+        if request.HasField("first_start"):
+            return await losses.first_subscription_losses(local, request)
         if not request.subscription_id:
             expired = losses.stream_deadline_losses(local) if request.counts_deadlines else None
             answer = expired or await topic_losses(catalog, local, request)
@@ -350,30 +340,24 @@ def _ask_for_stranded_keys(estimate: Estimate, topic: Topic) -> None:
     removes it. A reader of a compacted topic then finds the deleted key again."""
     planned = estimate.new.topic(topic.number)
     if planned and planned.partitions > topic.partitions and settings_of(planned).compaction:
-        question = estimate.questions.by_id.get(topic.topic_id)
-        request = question.request if question else PartitionImpactRequest()
+        request = estimate.questions.request_of(topic, None)
         request.strands_keys = True
         estimate.questions.ask(topic, None, request)
 
 
-async def _make_room(estimate: Estimate, forecasts: list[Forecast], *, empties: bool) -> list[str]:
+async def _make_room(estimate: Estimate, total: Forecast, *, empties: bool) -> list[str]:
     """Lowers the limits in the questions for queues that drop their head by what they receive, or
     to 0 with `empties`. Returns the keys of the questions that have changed."""
-    counts = Counter[int]()
-    sizes = Counter[int]()
-    async for forecast in paced(forecasts):
-        counts.update(forecast.arrivals)
-        sizes.update(forecast.arriving_bytes)
     changed = set()
-    async for number in paced(counts):
+    async for number in paced(total.arrivals):
         row = estimate.old.subscription(number) and estimate.new.subscription(number)
         topic = row and estimate.new.topic(row.topic)
         rules = row and settings_with_policies(estimate.new, row).rules
         if not (row and topic and rules and rules.drops_head):
             continue
-        question = estimate.questions.by_id.get(row.subscription_id)
-        request = question.request if question else PartitionImpactRequest()
-        for name, arriving in zip(losses.LENGTHS, (counts[number], sizes[number]), strict=True):
+        request = estimate.questions.request_of(topic, row)
+        amounts = total.arrivals[number], total.arriving_bytes[number]
+        for name, arriving in zip(losses.LENGTHS, amounts, strict=True):
             if (limit := getattr(rules, name)) is None:
                 continue
             room = max(0, limit - arriving)
@@ -384,17 +368,10 @@ async def _make_room(estimate: Estimate, forecasts: list[Forecast], *, empties: 
     return sorted(changed)
 
 
-async def _add_overflow(estimate: Estimate, forecasts: list[Forecast]) -> None:
+async def _add_overflow(estimate: Estimate, total: Forecast) -> None:
     """Counts the dead letters that exceed their receiver's length limit by themselves. Its leaders
     count only the messages that it has already."""
-    counts = Counter[int]()
-    sizes = Counter[int]()
-    unsaved = Counter[int]()
-    async for forecast in paced(forecasts):
-        counts.update(forecast.arrivals)
-        sizes.update(forecast.arriving_bytes)
-        unsaved.update(forecast.last_arrivals)
-    async for number in paced(sorted(unsaved)):
+    async for number in paced(sorted(total.last_arrivals)):
         row = estimate.new.subscription(number)
         topic = row and estimate.new.topic(row.topic)
         rules = row and settings_with_policies(estimate.new, row).rules
@@ -402,32 +379,31 @@ async def _add_overflow(estimate: Estimate, forecasts: list[Forecast]) -> None:
             continue
         if rules.rejects_overflow:
             continue  # It keeps what it has, and `is_endangered` reports the dead letters.
-        count = counts[number]
+        count = total.arrivals[number]
         setting = "length_max"
         excess = 0 if rules.length_max is None else count - rules.length_max
-        if rules.length_bytes_max is not None and sizes[number] > rules.length_bytes_max:
+        if (
+            rules.length_bytes_max is not None
+            and total.arriving_bytes[number] > rules.length_bytes_max
+        ):
             setting = "length_bytes_max"
             excess = count
         if excess > 0:
             line = estimate.questions.report_line(topic, row)
-            line.deleted_messages += min(excess, unsaved[number])
+            line.deleted_messages += min(excess, total.last_arrivals[number])
             line.settings[:] = sorted({*line.settings, setting})
             line.is_upper_bound |= setting != "length_max" or topic.partitions > 1
 
 
-async def _make_room_in_topics(estimate: Estimate, forecasts: list[Forecast]) -> list[str]:
+async def _make_room_in_topics(estimate: Estimate, total: Forecast) -> list[str]:
     """Works like `_make_room`, for the topics whose retention limits their size."""
-    sizes = Counter[int]()
-    async for forecast in paced(forecasts):
-        sizes.update(forecast.stored_bytes)
     changed = []
-    async for number in paced(sorted(sizes)):
+    async for number in paced(sorted(total.stored_bytes)):
         topic = estimate.old.topic(number) and estimate.new.topic(number)
         if not (topic and (limit := effective_settings(estimate.new, topic).retention_bytes)):
             continue
-        question = estimate.questions.by_id.get(topic.topic_id)
-        request = question.request if question else PartitionImpactRequest()
-        room = max(1, limit - sizes[number])  # 0 would mean no limit.
+        request = estimate.questions.request_of(topic, None)
+        room = max(1, limit - total.stored_bytes[number])  # 0 would mean no limit.
         if not 0 < request.limits.retention_bytes <= room:
             request.limits.retention_bytes = room
             estimate.questions.ask(topic, None, request)

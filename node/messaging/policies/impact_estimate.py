@@ -3,7 +3,7 @@
 impact.py drives an `Estimate` in three steps:
 
 1. It calls the `add_` methods with each resource that may be affected. They describe what differs
-   in `findings`, and put the requests that estimate.py returns into `questions`, unless empty.
+   in `findings`, and put the requests that stricter.py builds into `questions`, unless empty.
 2. It sends the questions to the leaders of the partitions.
 3. It adds the answers to `report`, which the operator sees.
 
@@ -17,14 +17,13 @@ as a subscription of a topic, so a topic and its queues are compared together.
 
 from __future__ import annotations
 
+from collections.abc import Collection
+from math import inf
+from typing import NamedTuple
+
 from node.base.work.pace import paced
 from node.messaging.policies import stricter
 from node.messaging.policies.change import Change, QueueVersion, TopicVersion
-from node.messaging.policies.estimate import (
-    request_for_queue,
-    request_for_stream,
-    request_for_topic,
-)
 from node.messaging.policies.findings import Findings
 from node.messaging.policies.letters_in_transit import LettersInTransit
 from node.messaging.policies.pause_losses import PauseLosses
@@ -34,8 +33,20 @@ from node.messaging.policies.route_changes import Route, RouteChanges
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.planned import PlannedCatalog
 from node.store.metadata.policies.topics import alternates_of
-from node.store.metadata.protection import Protection, records_protection, subscription_protection
+from node.store.metadata.protection import subscription_protection
 from node.store.metadata.topics.model import Subscription, Topic, namespace_of
+from node.store.metadata.topics.subscription_settings import idle_expiry_ms, queue_settings
+from node.store.metadata.topics.topic_settings import settings_of
+from node.v1.policies_pb2 import PartitionImpactRequest
+from quorumq.v1.messaging_pb2 import StartPosition
+
+
+class PlannedChange(NamedTuple):
+    """Describes a change that takes place at `now_ms`, by the catalog that it leaves."""
+
+    catalog: PlannedCatalog
+    now_ms: int
+    namespaces: Collection[str] = ()  # in which it may affect any queue
 
 
 class Estimate:
@@ -43,8 +54,6 @@ class Estimate:
 
     A topic is hidden from clients while it is being restored, and a change of policies ignores it.
     With `activates_copies`, the change ends that restore or a mirror, so such topics count.
-
-    `counts_own_settings` also compares the settings that no policy can set, such as compaction.
     """
 
     def __init__(
@@ -54,12 +63,10 @@ class Estimate:
         now_ms: int,
         *,
         activates_copies: bool = False,
-        counts_own_settings: bool = False,
     ) -> None:
         self.old = old
         self.new = new
         self._activates_copies = activates_copies
-        self._counts_own_settings = counts_own_settings
         # This applies the old or the new policies to a row of the catalog.
         self.change = Change(old, new, now_ms)
         self.report = ImpactReport()
@@ -90,25 +97,15 @@ class Estimate:
                 new_queue = self.change.new_queue(new_row)
                 self._compare_queue(old_topic, old_queue, new_queue)
 
-    def protection_of(self, key: str) -> Protection | None:
-        """Returns what protects the resource with this key in the report, before the change.
-
-        A copy that becomes active only gets the limits that its original has had.
-        """
-        if self._activates_copies:
-            return None
-        if (row := self.old.subscription_by_id(key)) is not None:
-            return subscription_protection(self.old, row)
-        topic = self.old.topic_by_id(key)
-        return None if topic is None else records_protection(self.old, topic)
-
     def _compare_topic(self, old: TopicVersion, new: TopicVersion) -> None:
         self.findings.warn_of_skipping_policies(new.subject)
         if old.policies == new.policies and old.row == new.row:
             return
         self.findings.describe_topic(old, new)
 
-        request = request_for_topic(old, new, counts_own_settings=self._counts_own_settings)
+        request = stricter.retention_request(old.values(), new.values())
+        stricter.set_kept_backlog(request, old.effective_settings(), new.effective_settings())
+        stricter.set_cleanup(request, settings_of(old.row), settings_of(new.row))
         has_less_room = request.limits.retention_bytes > 0  # It is set only if it is stricter.
         if has_less_room:
             self.letters_in_transit.add_shrinking(old.row)
@@ -127,9 +124,9 @@ class Estimate:
             return
         self.findings.describe_queue(topic, old, new)
 
-        request = request_for_queue(
-            old, new, now_ms=self.change.now_ms, counts_own_settings=self._counts_own_settings
-        )
+        request = stricter.queue_request(old.values(), new.values())
+        stricter.set_ttl(request, old.settings.rules, new.settings.rules, self.change.now_ms)
+        stricter.set_filters(request, old.settings, new.settings)
         if subscription_protection(self.new, new.row):
             request.limits.ClearField("idle_expiry_ms")
         request.drops_dead_letters = may_lose_letters
@@ -139,11 +136,29 @@ class Estimate:
         self.questions.ask(topic, new.row, request)
 
     def add_stream(self, new_row: Subscription) -> None:
-        """Compares a stream subscription that the change alters."""
+        """A stream subscription loses its unread messages only if it is deleted for being idle."""
         old_row = self.old.subscription(new_row.number)
         topic = self.old.topic(new_row.topic)
-        if old_row is not None and topic is not None:
-            self.questions.ask(topic, new_row, request_for_stream(old_row, new_row))
+        expiry_ms = idle_expiry_ms(new_row.settings)  # 0 means that it never expires.
+        if old_row and topic and 0 < expiry_ms < (idle_expiry_ms(old_row.settings) or inf):
+            request = PartitionImpactRequest(limits={"idle_expiry_ms": expiry_ms})
+            self.questions.ask(topic, new_row, request)
+
+    def add_first_subscription(self, topic: Topic, row: Subscription) -> None:
+        """A topic that deletes consumed records loses those that its only subscription skips."""
+        queue = self.change.new_queue(row)
+        request = stricter.queue_request({}, queue.values() if queue.subject else {})
+        request.limits.ClearField("idle_expiry_ms")
+        stricter.set_ttl(request, None, queue.settings.rules, self.change.now_ms)
+        stricter.set_filters(request, queue_settings(b""), queue.settings)
+        start = StartPosition.FromString(row.start)
+        if (
+            request.limits.ByteSize()
+            or request.HasField("filters")
+            or not start.HasField("earliest")
+        ):
+            request.first_start.CopyFrom(start)
+            self.questions.ask(topic, None, request)
 
     def add_exchange(self, namespace: str, name: str) -> None:
         """Compares where an exchange sends the messages that it cannot route."""

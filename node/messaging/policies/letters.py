@@ -57,6 +57,12 @@ class Forecast:
     last_arrivals: Counter[int] = field(default_factory=Counter)
     stored_bytes: Counter[int] = field(default_factory=Counter)  # by the numbers of topics
 
+    def add_arrivals(self, other: Forecast) -> None:
+        self.arrivals.update(other.arrivals)
+        self.arriving_bytes.update(other.arriving_bytes)
+        self.last_arrivals.update(other.last_arrivals)
+        self.stored_bytes.update(other.stored_bytes)
+
 
 @dataclass(slots=True)
 class _Receivers:
@@ -103,7 +109,7 @@ class PlannedRouting:
             await self._follow(source, letters, forecast)
             unread -= letters.count
         if unread > 0:
-            await self._assume_every_route(source, unread, forecast)
+            await self._assume_every_route(source, unread, forecast, {source.number})
         return forecast
 
     async def _follow(
@@ -134,7 +140,7 @@ class PlannedRouting:
             forecast.kept += letters.count
 
     async def _assume_every_route(
-        self, source: Subscription, count: int, forecast: Forecast
+        self, source: Subscription, count: int, forecast: Forecast, followed: set[int]
     ) -> None:
         """Sends dead letters of unknown keys and sizes to all of the queue's destinations."""
         catalog = self._catalog
@@ -158,6 +164,11 @@ class PlannedRouting:
         for row in self._queues_in(receivers):
             if self._arrive(source, row, count, _UNKNOWN_BYTES, forecast):
                 forecast.last_arrivals[row.number] += count
+                if row.number not in followed:  # It may pass them on to make room.
+                    followed.add(row.number)
+                    passed_on = Forecast()
+                    await self._assume_every_route(row, count, passed_on, followed)
+                    forecast.add_arrivals(passed_on)
         forecast.unevaluated |= receivers.unevaluated
         if is_stored and not receivers.unevaluated:
             forecast.kept += count

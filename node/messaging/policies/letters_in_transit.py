@@ -12,7 +12,6 @@ from node.delivery.dead_letters.targets import TargetFinder
 from node.messaging.policies.questions import Questions
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.topics.model import Subscription, Topic
-from node.v1.policies_pb2 import PartitionImpactRequest
 
 
 class LettersInTransit:
@@ -45,8 +44,7 @@ class LettersInTransit:
 
     def ask_for_waiting_letters(self, topic: Topic, queue: Subscription) -> None:
         """Has the leaders of a queue also count the dead letters that have not left it yet."""
-        question = self._questions.by_id.get(queue.subscription_id)
-        request = question.request if question else PartitionImpactRequest()
+        request = self._questions.request_of(topic, queue)
         # A leader counts its waiting letters only if the request says that they may be lost.
         request.drops_dead_letters = True
         self._questions.ask(topic, queue, request)

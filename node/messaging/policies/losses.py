@@ -10,11 +10,17 @@ from cluster.interfaces import CorruptEntry, CorruptRow
 from node.base.work import pace
 from node.base.work.steps import Steps
 from node.delivery.dead_letters.owed import list_owed_queues
+from node.delivery.subscriptions.views import start_offset
 from node.messaging.policies.backlog import DEADLINE, EXPIRIES, FILTERS, TTL, BacklogScan
 from node.partition.mqtt_session import OFFLINE
 from node.partition.queues.queue import Queue
 from node.store.metadata.policies.precedence import values_of
-from node.store.metadata.topics.subscription_settings import QueueRules, QueueSettings, TtlPeriod
+from node.store.metadata.topics.subscription_settings import (
+    QueueRules,
+    QueueSettings,
+    TtlPeriod,
+    queue_settings,
+)
 from node.store.replica.local import LocalReplica
 from node.store.replica.store import PartitionStore
 from node.v1.policies_pb2 import PartitionImpact, PartitionImpactRequest
@@ -45,6 +51,21 @@ def idle_stream_losses(local: LocalReplica, subscription_id: str) -> PartitionIm
     losses = PartitionImpact()
     if subscription_id not in machine.positions.owners:
         _add_expiry(losses, machine.count_records(machine.done_below(subscription_id)))
+    return losses
+
+
+async def first_subscription_losses(
+    local: LocalReplica, request: PartitionImpactRequest
+) -> PartitionImpact:
+    """Counts the records that a new subscription skips, by its start or by its settings."""
+    machine = local.store.machine
+    position = max(machine.first_offset, start_offset(local, request.first_start))
+    queue = Queue(0, "", position, machine.queues.context)
+    settings = queue_settings(b"")
+    losses = await queue_losses(local, queue, settings, request, is_used=True, spares_leases=False)
+    if skipped := machine.count_records(machine.first_offset, position):
+        losses.settings.append("retention_consumed")
+        losses.deleted_messages += skipped
     return losses
 
 
@@ -158,6 +179,7 @@ def _upper_bounds(limits: QueueRules, pending: int, aged: int) -> dict[str, int]
 def _list_letters(scan: BacklogScan, request: PartitionImpactRequest) -> Steps[None]:
     if request.drops_dead_letters:
         yield from scan.list_waiting()
+        yield from scan.list_kept()
     for setting in scan.removed:
         if _dead_letters(request, setting):
             yield from scan.list_removed(setting)

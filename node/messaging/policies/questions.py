@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from node.messaging.policies import stricter
 from node.messaging.policies.report import ImpactReport
 from node.messaging.queues.replicated.directory import QueueDirectory
 from node.store.metadata.catalog import TopicCatalog
@@ -29,6 +28,7 @@ class Questions:
 
     def __init__(self, new: TopicCatalog, report: ImpactReport, *, is_passive: bool) -> None:
         self.by_id: dict[str, Question] = {}  # by the id of the subscription or topic
+        self.subjects: dict[str, tuple[Topic, Subscription | None]] = {}  # of the report's lines
         self._new = new
         self._report = report
         self._is_passive = is_passive
@@ -38,10 +38,8 @@ class Questions:
         self, topic: Topic, subscription: Subscription | None, request: PartitionImpactRequest
     ) -> None:
         """Adds a question about a topic or a subscription, unless it cannot remove anything."""
-        has_limits = (
-            request.limits.ByteSize() or request.strands_keys or stricter.has_own_settings(request)
-        )
-        if not (has_limits or request.drops_dead_letters or request.counts_deadlines):
+        asked = {field.name for field, _ in request.ListFields()} - {"limits"}
+        if not (asked or request.limits.ByteSize()):
             return
         request.is_passive = self._is_passive
         if subscription is not None:
@@ -53,14 +51,23 @@ class Questions:
             request.lists_letters = settings.keeps_dead_letters
         resource = self.report_line(topic, subscription)
         resource.expires = request.limits.HasField("idle_expiry_ms")  # until a leader disagrees
-        key = request.subscription_id or topic.topic_id
-        self.by_id[key] = Question(topic, subscription, request)
+        self.by_id[_key(topic, subscription)] = Question(topic, subscription, request)
 
     def report_line(self, topic: Topic, subscription: Subscription | None) -> pb.ResourceImpact:
         """Returns the report's line for a topic or a subscription, and adds it if necessary."""
         resource = pb.ResourceImpact(topic=topic.name)
-        if subscription is None:
-            return self._report.resources.setdefault(topic.topic_id, resource)
-        resource.queue = self._queue_names.name_of(topic.name, subscription.name)
-        resource.subscription = subscription.name
-        return self._report.resources.setdefault(subscription.subscription_id, resource)
+        if subscription is not None:
+            resource.queue = self._queue_names.name_of(topic.name, subscription.name)
+            resource.subscription = subscription.name
+        key = _key(topic, subscription)
+        self.subjects[key] = topic, subscription
+        return self._report.resources.setdefault(key, resource)
+
+    def request_of(self, topic: Topic, subscription: Subscription | None) -> PartitionImpactRequest:
+        """Returns what is asked so far. The caller extends it, and passes it to `ask`."""
+        question = self.by_id.get(_key(topic, subscription))
+        return question.request if question else PartitionImpactRequest()
+
+
+def _key(topic: Topic, subscription: Subscription | None) -> str:
+    return subscription.subscription_id if subscription else topic.topic_id

@@ -1,8 +1,5 @@
 """Stores, deletes and lists policies.
 
-A change that may delete data is refused unless its request consents. impact.py makes the
-estimate.
-
 A policy's TTL may apply only to later messages, so the policy keeps a *history* of earlier TTLs.
 When its queues pass to other policies, those *successors* inherit the history.
 """
@@ -15,13 +12,10 @@ from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
 
-from node.base.consent import require_consent
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.log.placement.tiering import TieringChecks
-from node.messaging.policies.advice import policy_warnings
-from node.messaging.policies.impact import ImpactEstimator
-from node.messaging.policies.protected_losses import ProtectedLosses
+from node.messaging.policies.impact_estimate import PlannedChange
 from node.messaging.policies.successors import ttl_successors
 from node.store.metadata.objects.access import CatalogObjects
 from node.store.metadata.objects.commands import PutObject
@@ -51,14 +45,12 @@ class PolicyService:
 
     router: PartitionRouter
     objects: CatalogObjects
-    estimator: ImpactEstimator
     spread: Callable[[], Awaitable[object]]
     tiering: TieringChecks
     wall_ms: Callable[[], int]
 
     def __post_init__(self) -> None:
         self._catalog = self.router.catalog
-        self._protected = ProtectedLosses(self._catalog, self.estimator, self.wall_ms, self.spread)
 
     async def current(self, deadline: Deadline) -> PolicySet:
         await self.objects.refresh(deadline)
@@ -66,24 +58,36 @@ class PolicyService:
 
     async def set(self, request: pb.SetPolicyRequest, deadline: Deadline) -> pb.SetPolicyResponse:
         policy = request.policy
-        self.prepare(policy)
-        await self.objects.refresh(deadline)
-        self._check_expectation(request)
-        former = self._stored(policy)
-        old = former.settings if former else None
-        self.tiering.check_limits(old, policy.settings, "policy.settings")
+        _, successors = await self.planned(request, deadline)
         existed = self._row_of(policy) is not None
-        successors, impact = await self._check_change(request, policy, deadline)
 
         def put(request_id: int) -> PutObject | None:
-            self._check_expectation(request)  # The estimate may have taken seconds.
+            self._check_expectation(request)  # Another change may have come in between.
             return self._put(policy, request_id)
 
         if not request.validate_only:
             await self._pass_on_history(policy, successors, deadline)
             await self.objects.write(put, deadline)
             await self.spread()
-        return pb.SetPolicyResponse(policy=policy, existed=existed, impact=impact)
+        return pb.SetPolicyResponse(policy=policy, existed=existed)
+
+    async def planned(
+        self, request: pb.SetPolicyRequest | pb.DeletePolicyRequest, deadline: Deadline
+    ) -> tuple[PlannedChange, list[pb.Policy]]:
+        """Checks a request, and returns its change and the successors."""
+        deletes = isinstance(request, pb.DeletePolicyRequest)
+        policy = request.policy if isinstance(request, pb.SetPolicyRequest) else named_by(request)
+        self.prepare(policy)
+        if not await self.objects.refresh(deadline) and deletes:
+            raise RequestRefused("NO_LEADER", "the controller does not answer")
+        former = self._stored(policy)
+        if isinstance(request, pb.SetPolicyRequest):
+            self._check_expectation(request)
+            old = former.settings if former else None
+            self.tiering.check_limits(old, policy.settings, "policy.settings")
+        namespaces = [] if deletes and former is None else [policy.namespace]
+        change = PlannedChange(PlannedCatalog(self._catalog), self.wall_ms(), namespaces)
+        return change, await self.plan(change, policy, deadline, deletes=deletes)
 
     def _check_expectation(self, request: pb.SetPolicyRequest) -> None:
         """Refuses to replace a policy that the caller has not seen, or to bring a deleted one
@@ -105,20 +109,15 @@ class PolicyService:
     async def delete(
         self, request: pb.DeletePolicyRequest, deadline: Deadline
     ) -> pb.DeletePolicyResponse:
-        named = pb.Policy(
-            namespace=request.namespace, name=request.name, is_operator=request.is_operator
-        )
-        check_policy(named)
-        if not await self.objects.refresh(deadline):
-            raise RequestRefused("NO_LEADER", "the controller does not answer")
+        named = named_by(request)
+        _, successors = await self.planned(request, deadline)
         if self._row_of(named) is None:
             return pb.DeletePolicyResponse()
-        successors, impact = await self._check_change(request, named, deadline)
         if not request.validate_only:
             await self._pass_on_history(named, successors, deadline)
             await self.objects.delete(partial(self._row_of, named), deadline)
             await self.spread()
-        return pb.DeletePolicyResponse(existed=True, impact=impact)
+        return pb.DeletePolicyResponse(existed=True)
 
     def prepare(self, policy: pb.Policy) -> None:
         """Checks the policy of a request, and fills in its defaults."""
@@ -132,20 +131,15 @@ class PolicyService:
         policy.matching = policy.matching or pb.POLICY_MATCHING_NATIVE
 
     async def plan(
-        self,
-        catalog: PlannedCatalog,
-        policy: pb.Policy,
-        now_ms: int,
-        deadline: Deadline,
-        *,
-        deletes: bool = False,
+        self, change: PlannedChange, policy: pb.Policy, deadline: Deadline, *, deletes: bool = False
     ) -> list[pb.Policy]:
         """Sets or deletes a prepared policy in a planned catalog, and gives it its history. Returns
         the successors."""
+        catalog = change.catalog
         former = catalog.policies.get(policy_key(policy))
         if former is None and not deletes:
             _refuse_if_full(catalog.policies.values(), policy)
-        record_earlier_ttls(policy, former, now_ms)
+        record_earlier_ttls(policy, former, change.now_ms)
         catalog.change_policies([policy], [] if deletes else [policy])
         await asyncio.sleep(0)  # A plan may have many policies.
         if former is None or not changes_reach(former, None if deletes else policy):
@@ -154,34 +148,9 @@ class PolicyService:
         found = await ttl_successors(catalog, former, policies_of(catalog), search_deadline)
         successors = deepcopy(found)
         for successor in successors:
-            inherit(successor, former, now_ms)
+            inherit(successor, former, change.now_ms)
         catalog.change_policies((), successors)
         return successors
-
-    async def _check_change(
-        self,
-        request: pb.SetPolicyRequest | pb.DeletePolicyRequest,
-        policy: pb.Policy,
-        deadline: Deadline,
-    ) -> tuple[list[pb.Policy], pb.PolicyImpact | None]:
-        """Returns the successors and the impact of a request, and refuses a loss of data. With
-        `validate_only` it refuses only that of protected data. Otherwise `allow_data_loss` skips
-        the estimate."""
-        planned = PlannedCatalog(self._catalog)
-        now_ms = self.wall_ms()
-        deletes = isinstance(request, pb.DeletePolicyRequest)
-        successors = await self.plan(planned, policy, now_ms, deadline, deletes=deletes)
-        await self._protected.check_policies(planned, policy.namespace, deadline.half())
-        if request.allow_data_loss and not request.validate_only:
-            return successors, None
-        half = Deadline(deadline.left_s() / 2)  # The rest is for the change itself.
-        estimate = await self.estimator.estimate(planned, [policy.namespace], now_ms, half)
-        impact = estimate.report.concluded()
-        if not request.validate_only:
-            require_consent(request, impact)
-        if not deletes:
-            impact.warnings.extend(policy_warnings(policy, self._catalog.active_machine_count()))
-        return successors, impact
 
     async def _pass_on_history(
         self, former: pb.Policy, successors: list[pb.Policy], deadline: Deadline
@@ -223,6 +192,12 @@ class PolicyService:
             _refuse_if_full(policies_of(self._catalog).policies, policy)
         kind, name = identity_of(policy)
         return PutObject.over(row, kind, name, value, request_id)
+
+
+def named_by(request: pb.DeletePolicyRequest) -> pb.Policy:
+    return pb.Policy(
+        namespace=request.namespace, name=request.name, is_operator=request.is_operator
+    )
 
 
 def _definition(policy: pb.Policy) -> pb.Policy:

@@ -1,12 +1,17 @@
 """Selects the settings that become stricter, and puts them into a request to a partition's leader.
 
-Only a stricter setting can remove stored messages. If `length_max` falls from 1,000 to 100 and
-`message_ttl_ms` rises, the request therefore has only `length_max`.
+A policy with `length_max` 100 can match a million queues, so asking all their leaders would be too
+slow. But only a setting that becomes stricter can remove stored messages:
+
+    queue    current length_max   planned length_max          request for its leaders
+    orders   1,000                100                         length_max = 100
+    logs     50                   50 (the lower limit wins)   empty, and not sent
+
+If `orders` holds 250 messages, its leaders answer that 150 would be deleted.
 """
 
 from __future__ import annotations
 
-from copy import deepcopy
 from math import inf
 from typing import Any
 
@@ -125,23 +130,17 @@ def set_filters(request: PartitionImpactRequest, old: QueueSettings, new: QueueS
             setattr(request.filters, name, text)
 
 
-def looking_ahead(request: PartitionImpactRequest) -> PartitionImpactRequest:
-    """Returns a request that also counts what its time limits delete within the next hour.
+def look_ahead(request: PartitionImpactRequest, *, with_letters: bool) -> None:
+    """Makes a request also count what its time limits delete within the next hour, and
+    `with_letters` what they turn into dead letters.
 
     A TTL of a minute would otherwise be harmless to a backlog that is 50 seconds old.
     """
-    ahead = deepcopy(request)
-    limits = ahead.limits
+    limits = request.limits
     if limits.retention_ms:
         limits.retention_ms = max(1, limits.retention_ms - _LOOK_AHEAD_MS)  # 0 means no limit.
-    if limits.HasField(TTL) and not ahead.keeps_expired:
+    if limits.HasField(TTL) and (with_letters or not request.keeps_expired):
         limits.message_ttl_ms = max(0, limits.message_ttl_ms - _LOOK_AHEAD_MS)
-        for period in ahead.earlier_ttls:
+        for period in request.earlier_ttls:
             if period.HasField("message_ttl_ms"):
                 period.message_ttl_ms = max(0, period.message_ttl_ms - _LOOK_AHEAD_MS)
-    return ahead
-
-
-def has_own_settings(request: PartitionImpactRequest) -> bool:
-    """Returns whether a question concerns settings that only a resource itself can have."""
-    return request.HasField("cleanup") or request.HasField("filters")

@@ -31,8 +31,8 @@ from node.messaging.routing.sns import changes
 from node.messaging.routing.sns.changes import Rebinding
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.objects.model import QUEUE_KIND
-from node.store.metadata.protection import subscription_protection
-from node.store.metadata.protection_checks import require_unprotected
+from node.store.metadata.protection import Protection, subscription_protection
+from node.store.metadata.protection_checks import refusal_by
 from node.store.metadata.routing import commands as r
 from node.store.metadata.routing.model import (
     DEFAULT_EXCHANGE,
@@ -165,15 +165,19 @@ class RoutingTopology:
         def bindings() -> Iterable[int]:
             return (row.number for row in catalog.bindings_dropped_with(queue.key))
 
-        def is_deletable() -> bool:
+        def protected_by() -> Protection | None:
             row = catalog.subscription_by_id(queue.subscription_id)
-            return row is not None and not subscription_protection(catalog, row)
+            return subscription_protection(catalog, row) if row else None
+
+        def is_deletable() -> bool:
+            return bool(catalog.subscription_by_id(queue.subscription_id)) and not protected_by()
 
         if not _bindings_to_drop(bindings()):
             return await delete(call)
         finish = partial(delete, BrokerCall())
         await self._delete_in_parts(is_deletable, bindings, finish, Deadline.of(call))
-        require_unprotected(catalog, catalog.subscription_by_id(queue.subscription_id))
+        if protection := protected_by():  # It was set after the deletion had begun.
+            raise refusal_by(protection)
 
     async def _delete_in_parts(
         self,

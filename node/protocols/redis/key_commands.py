@@ -103,7 +103,7 @@ async def _del(session: ClientSession, args: Sequence[bytes]) -> Reply:
             # KEYS lists `KEY` and its partitions `KEY#N`, so DEL accepts them together.
             if key_of_stream(topic) is None or _stream_of(key) not in given:
                 check_deletable(session, key, topic, "be deleted", "use 'quorumq topic delete'")
-            session.keys.require_unprotected(topic)
+            await session.keys.require_unprotected(topic, session.new_context())
             topics[topic.name] = topic
             await asyncio.sleep(0)
     names = await _unexpired(session, topics.values())
@@ -134,7 +134,7 @@ async def _flush(session: ClientSession, args: Sequence[bytes], namespaces: list
                     yield rows.topic
 
     async for topic in streams():  # A refused command deletes nothing.
-        session.keys.require_unprotected(topic)
+        await session.keys.require_unprotected(topic, context)
     batch: list[Topic] = []
     async for topic in streams():
         batch.append(topic)

@@ -126,7 +126,7 @@ class ExpiryChanges:
             if topic is not None:
                 check_deletable(session, key, topic, "expire", _RETENTION_ADVICE)
                 if not is_only_persist:
-                    session.keys.require_unprotected(topic)
+                    await session.keys.require_unprotected(topic, session.new_context())
                 self._admitted[key] = AdmittedExpiry(topic, list(rules.values()), [])
         except CommandError as error:
             self._admitted[key] = None

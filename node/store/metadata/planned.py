@@ -138,6 +138,20 @@ class PlannedCatalog(TopicCatalog):
         if owns_topic:
             self._new_owners[topic.topic_id] = stored
 
+    def altered_topics(self) -> list[Topic]:
+        """Returns the present topics that the plan alters, or of which it alters a subscription."""
+        rows = filter(None, self.planned_subscriptions.values())
+        numbers = {*self.planned_topics, *(row.topic for row in rows)}
+        return list(filter(None, map(self.base.topic, sorted(numbers))))
+
+    def added_subscriptions(self, topic: Topic) -> list[Subscription]:
+        added = self._new_subscriptions.get(topic.number, {}).values()
+        return list(filter(None, (self.subscription(row.number) for row in added)))
+
+    @property
+    def changes_routes(self) -> bool:
+        return bool(self._planned_exchanges or self._planned_bindings)
+
     def _bindings_beside(self, row: StoredBinding) -> dict[int, StoredBinding]:
         """Returns the plan's own copy of the bindings that have the same source."""
         source = row.namespace, row.source

@@ -1,4 +1,4 @@
-"""Refuses the requests that would remove protected messages, by this node's catalog."""
+"""Finds what protects the messages that a request would remove, by this node's catalog."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from node.base.rpc.errors import RequestRefused, protection_refusal
 from node.store.metadata.protection import Protection, records_protection, subscription_protection
 from node.store.metadata.topics.model import Subscription, Topic
 from node.store.metadata.topics.tables import TopicTables
-from quorumq.v1.admin_pb2 import RedriveRequest
+from node.store.metadata.topics.topic_settings import settings_of
 
 
 def refusal_by(protection: Protection, consequence: str = "") -> RequestRefused:
@@ -15,21 +15,15 @@ def refusal_by(protection: Protection, consequence: str = "") -> RequestRefused:
     return protection_refusal(f"{consequence}, but {text}" if consequence else text)
 
 
-def require_unprotected_records(catalog: TopicTables, topic: Topic) -> None:
-    """Raises RequestRefused."""
-    if (protection := records_protection(catalog, topic)) is not None:
-        raise refusal_by(protection)
+def protection_of(
+    catalog: TopicTables, topic: Topic, row: Subscription | None
+) -> Protection | None:
+    """Returns what protects a subscription, or without one the records of the topic."""
+    return subscription_protection(catalog, row) if row else records_protection(catalog, topic)
 
 
-def require_unprotected(catalog: TopicTables, row: Subscription | None) -> None:
-    """Raises RequestRefused. A missing subscription is left for the caller to report."""
-    if row is not None and (protection := subscription_protection(catalog, row)) is not None:
-        raise refusal_by(protection)
-
-
-def require_discardable(catalog: TopicTables, topic: Topic, request: RedriveRequest) -> None:
-    """Raises RequestRefused if the topic or queue that holds the dead letters is protected."""
-    if holder := request.kept_by or request.subscription:
-        require_unprotected(catalog, catalog.subscription_by_name(topic.number, holder))
-    else:
-        require_unprotected_records(catalog, topic)
+def backlog_protection(catalog: TopicTables, topic: Topic) -> Protection | None:
+    """Returns what protects a topic that deletes whatever its temporary subscriptions skip."""
+    found = records_protection(catalog, topic) if settings_of(topic).retention_consumed else None
+    rows = catalog.consuming_subscriptions(topic.number) if found else []
+    return None if any(subscription_protection(catalog, row) for row in rows) else found

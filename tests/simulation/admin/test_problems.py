@@ -6,8 +6,8 @@ import asyncio
 import pytest
 
 from node.api.admin.problems import subscriptions as rules
+from node.api.consent.counting import RemovalCount
 from node.cli.activity.lag import summed
-from node.delivery.subscriptions.removal_counts import RemovalCount
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.policies_pb2 import ResourceImpact
 from tests.conformance.delivery_backends import with_client
@@ -123,7 +123,7 @@ async def test_a_group_has_no_backlog_where_it_has_no_offset(s, *, monkeypatch):
     assert summed(described)["backlog_records"] is None
     count = RemovalCount("id", ResourceImpact())
     for partition in described.partitions:
-        count.add_unsettled(partition)
+        count.add_unsettled(partition, None)
     assert count.impact.deleted_messages == 100, "a purge would skip what the group may still read"
     await member.commit(45)
     assert await groups() == {(False, True, 5)}

@@ -190,6 +190,69 @@ async def test_messages_that_consumers_hold_are_counted_apart(cluster, client):
 
 
 @with_client(nodes=1)
+async def test_a_purge_asks_again_if_held_messages_have_returned(cluster, client):
+    async def purge(consent):
+        request = queues.PurgeQueueRequest(name="work", consent=consent)
+        return (await client.routing._call(methods.PURGE_QUEUE, request)).purged_messages
+
+    await fill(client, 20)
+    held = await client.pull("work", "queue", 5, lease_ms=60_000)
+    impact = await preview(client, purge_queue={"name": "work"})
+    assert impact.deleted_messages == 15
+    await client.settle([one.receipt for one in held], "release")
+    await fill(client, 3)
+    with pytest.raises(FailedPrecondition, match="out of date"):
+        await purge(impact.consent)
+    assert await unsettled(client) == 23
+    assert await purge((await preview(client, purge_queue={"name": "work"})).consent) == 23
+
+
+@with_client(nodes=1)
+async def test_a_queue_is_counted_with_the_history_that_it_takes_along(cluster, client):
+    await fill(client, 3)
+    await client.admin.alter_topic("work", retention_consumed=False)
+    await client.settle([one.receipt for one in await client.pull("work", "queue", 2)], "ack")
+    impact = await preview(client, delete_queue={"name": "work"})
+    assert impact.deleted_messages == 3
+    assert impact.deleted_bytes > 0
+    await client.admin.create_subscription("work", "audit", kind="stream")
+    assert (await preview(client, delete_queue={"name": "work"})).deleted_messages == 1
+
+
+@with_client(nodes=1)
+async def test_a_move_is_held_to_its_preview_and_logged_with_its_outcome(cluster, client):
+    async def last_event(request):
+        await client.admin._call(methods.REDRIVE, request)
+        await asyncio.sleep(10)
+        return max(await client.admin.list_events(topic="work"), key=lambda one: one.at_ms)
+
+    await fill(client, 3)
+    await fill(client, 0, "other")
+    move = admin.RedriveRequest(
+        dead_letter_topic="work",
+        subscription="queue",
+        moves_backlog=True,
+        destination_topic="other",
+        destination_subscription="queue",
+    )
+    impact = await preview(client, redrive=move)
+    assert impact.deleted_messages == 3
+    await fill(client, 2)
+    move.consent = impact.consent
+    event = await last_event(move)
+    assert event.messages == await unsettled(client, "other") == 3
+    assert "has succeeded" in event.detail
+    assert "to queue of default/other" in event.detail
+
+    move.ClearField("consent")
+    move.selection.dead_letter_topic = move.destination_topic = "work"
+    move.selection.records.add(offset=0)
+    move.dead_letter_topic = ""
+    move.value = b"corrected"
+    assert "has failed, which was to replace the body of 0:0" in (await last_event(move)).detail
+
+
+@with_client(nodes=1)
 async def test_empty_queues_do_not_use_up_the_questions(cluster, client, *, monkeypatch):
     monkeypatch.setattr(estimates, "SHARED_QUESTIONS_MAX", 5)
     for number in range(23):

@@ -38,7 +38,7 @@ MUTANTS = {
     ),
     "protection_is_ignored": Mutant(
         "protection failed",
-        {"node.store.metadata.protection_checks:require_unprotected": "return None"},
+        {"node.api.consent.gate:Gate.require_unprotected": "return None"},
     ),
     "queue_drops_what_it_gives_up": Mutant(
         "removal that nobody chose",

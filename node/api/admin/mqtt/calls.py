@@ -16,7 +16,6 @@ from node.api.admin.mqtt.requests import (
 )
 from node.api.admin.mqtt.sessions import SessionAdmin
 from node.api.auth.permissions import Action, Permission
-from node.api.consent.guard import RequireConsent, guarded
 from node.api.context import RequestContext
 from node.base.consent import counted_ends
 from node.base.rpc.call import Deadline
@@ -24,7 +23,6 @@ from node.base.rpc.paging import after_of, page, page_size, token_of
 from node.messaging.mqtt.mappings.service import MappingService, identity
 from node.messaging.mqtt.message import MqttMessage
 from node.messaging.mqtt.retained.service import RetainedMessagePage, RetainedMessages
-from node.store.metadata.protection_checks import require_unprotected_records
 from node.store.metadata.topics.model import RETAINED_TOPIC
 from quorumq.v1 import mqtt_pb2 as pb
 
@@ -41,7 +39,6 @@ class MqttAdminApi:
         retained: RetainedMessages,
         mappings: MappingService,
         admission: Admission,
-        require_consent: RequireConsent,
     ) -> None:
         self._catalog = admission.catalog
         self._retained = retained
@@ -53,24 +50,16 @@ class MqttAdminApi:
             "DescribeMqttSession", sessions.describe, partial(sessions.rule, Action.DESCRIBE)
         )
         self.delete_mqtt_session = change(
-            "DeleteMqttSession",
-            guarded(require_consent, sessions.delete),
-            partial(sessions.rule, Action.ADMIN),
+            "DeleteMqttSession", sessions.delete, partial(sessions.rule, Action.ADMIN)
         )
         self.list_retained_messages = admission.download(
             "ListRetainedMessages", self._list_retained, partial(retained_rule, Action.CONSUME)
         )
         self.delete_retained_messages = change(
-            "DeleteRetainedMessages",
-            guarded(require_consent, self._delete_retained),
-            partial(retained_rule, Action.ADMIN),
+            "DeleteRetainedMessages", self._delete_retained, partial(retained_rule, Action.ADMIN)
         )
-        self.set_mqtt_mapping = change(
-            "SetMqttMapping", guarded(require_consent, self._set_mapping), mapping_rule
-        )
-        self.delete_mqtt_mapping = change(
-            "DeleteMqttMapping", guarded(require_consent, self._delete_mapping), mapping_rule
-        )
+        self.set_mqtt_mapping = change("SetMqttMapping", self._set_mapping, mapping_rule)
+        self.delete_mqtt_mapping = change("DeleteMqttMapping", self._delete_mapping, mapping_rule)
         self.list_mqtt_mappings = query("ListMqttMappings", self._list_mappings, AUTHENTICATED)
 
     async def _list_retained(
@@ -91,8 +80,6 @@ class MqttAdminApi:
         check_retained(request, context)
         namespace = request.namespace
         topic = self._catalog.topic_by_name(f"{namespace}/{RETAINED_TOPIC}")
-        if topic is not None:
-            require_unprotected_records(self._catalog, topic)
         ends = counted_ends(request.consent, topic.topic_id) if topic else None
         end_offset = None if ends is None else ends.get(0, 0)
         found = await self._retained_page(request, context, end_offset)

@@ -1,4 +1,4 @@
-"""Checks the requests for retained messages and mappings, for their calls and their previews."""
+"""Checks the requests for retained messages and mappings."""
 
 from __future__ import annotations
 

@@ -184,7 +184,11 @@ export function createSubscription(topic) {
       { name: "name", label: "Name", required: true, placeholder: "workers" },
       { name: "topic", label: "Topic", required: true },
       kind,
-      ...startFields("Start at", { latest: "New records", earliest: "The oldest record" }),
+      ...startFields("Start at", {
+        default: "New records, and those that would otherwise be deleted",
+        latest: "New records",
+        earliest: "The oldest record",
+      }),
       ...settings,
     ],
     initial: { topic: topic && shortName(topic) },
@@ -196,7 +200,7 @@ export function createSubscription(topic) {
         topic: isUnchanged ? topic : await findTopic(typed),
         name,
         config: await withStoredNames(config),
-        start: startOf({ start, time }),
+        start: start === "default" ? undefined : startOf({ start, time }),
       });
       navigate(subscriptionHref(created.subscription.topic, name));
       return created.already_existed ? "The subscription already existed." : `Created ${name}.`;

@@ -21,6 +21,7 @@ from node.base.records.batches import batch_of
 from node.base.records.ingest import BYTES_LIMIT
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
+from node.base.rpc.paging import PAGE_SIZE_MAX
 from node.base.rpc.produce_request import ReceivedProduce
 from node.base.work.steps import Steps
 from node.log.produce.service import ProduceService
@@ -122,6 +123,27 @@ class RetainedMessages:
                 text = f"namespace {namespace} has no room for more retained messages"
                 raise RequestRefused("QUOTA", text, limit=("retained_index_bytes", INDEX_BYTES_MAX))
         return self._build_copy(destination, message, dedup_id)
+
+    async def count(
+        self, namespace: str, topic_filter: str, end_offset: int, deadline: Deadline
+    ) -> int | None:
+        """Counts the matches below an offset. Returns None if half of the time is not enough."""
+        patience = deadline.half()
+        matches = 0
+        after = ""
+        while patience.left_s():
+            page = await self.page(
+                namespace,
+                topic_filter,
+                deadline,
+                after=after,
+                count_max=PAGE_SIZE_MAX,
+                end_offset=end_offset,
+            )
+            matches += len(page.messages)
+            if not (after := page.next_after):
+                return matches
+        return None
 
     async def delete(self, namespace: str, names: list[str], deadline: Deadline) -> None:
         """Deletes retained messages without notifying subscribers.

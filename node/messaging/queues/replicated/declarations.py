@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from copy import deepcopy
+from dataclasses import replace
 from functools import partial
 
 from google.protobuf.field_mask_pb2 import FieldMask
@@ -26,6 +27,7 @@ from node.messaging.queues.spec import (
     QueueSpec,
     storage_config,
 )
+from node.store.metadata.first_subscription import with_default_start
 from node.store.metadata.holding_queues import HOLDING_ATTRIBUTE
 from node.store.metadata.objects import commands as o
 from node.store.metadata.objects.access import CatalogObjects, not_known
@@ -197,7 +199,7 @@ class QueueDeclarations:
                 await self._remove_most_filters(queue, call)
             if not queue.owns_subscription:
                 await self._objects.delete(partial(self._object_of, queue), Deadline.of(call))
-            elif queue.owns_topic and not self._is_needed_by_others(queue, topic):
+            elif self.topic_deleted_with(queue):
                 request = pb.DeleteTopicRequest(name=topic.name, topic_id=topic.topic_id)
                 await self._topics.delete_topic(request, call, closed=closed)
             elif queue.is_stream:
@@ -213,6 +215,10 @@ class QueueDeclarations:
             # Another caller may have been faster.
             if self._catalog.subscription_by_id(queue.subscription_id) is not None:
                 raise
+
+    def topic_deleted_with(self, queue: NamedQueue) -> Topic | None:
+        topic = self._catalog.topic_by_id(queue.topic_id) if queue.owns_topic else None
+        return None if topic is None or self._is_needed_by_others(queue, topic) else topic
 
     def _is_needed_by_others(self, queue: NamedQueue, topic: Topic) -> bool:
         """The stream subscriptions of a stream queue are its readers, and end with it."""
@@ -310,6 +316,8 @@ class QueueDeclarations:
             is_opening=not (new_topic.is_shared or spec.is_stream),
             attributes=_checked_attributes(spec.attributes),
         )
+        if topic is not None:
+            spec = replace(spec, start=with_default_start(self._catalog, topic, spec.start))
         return o.DeclareQueue(
             put=o.PutObject(
                 kind=QUEUE_KIND,

@@ -33,7 +33,6 @@ from node.store.metadata.policies.matching import policies_of
 from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.policies.subjects import queue_subject
 from node.store.metadata.protection import subscription_protection
-from node.store.metadata.protection_checks import require_unprotected
 from node.store.metadata.topics import queue_settings, subscription_settings
 from node.store.metadata.topics.model import namespace_of
 from node.store.shared.openings import expires_while_parked
@@ -246,12 +245,7 @@ class ReplicatedQueue:
             info.MergeFrom(pb.QueueInfo(policy=spec.policy))
         return info
 
-    def _require_unprotected(self) -> None:
-        catalog = self._services.router.catalog
-        require_unprotected(catalog, catalog.subscription_by_id(self._row.subscription_id))
-
     async def purge(self, call: Call, consent: bytes = b"") -> int | None:
-        self._require_unprotected()
         await self.quiesce()
         request = pb.PurgeQueueRequest(name=self._row.subscription_id, consent=consent)
         answers = await self._ask(self._services.views.purge, request, call, Deadline.of(call))
@@ -261,7 +255,6 @@ class ReplicatedQueue:
         self, request: pb.DeleteQueueRequest, call: Call, members: ListMembers = tuple
     ) -> pb.QueueInfo | None:
         """Deletes the queue. `if_unused` can miss a consumer that arrives after the check."""
-        self._require_unprotected()
         info: pb.QueueInfo | None = self.settings()
         is_conditional = request.if_unused or request.if_empty
         if is_conditional:

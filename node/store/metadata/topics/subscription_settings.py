@@ -396,6 +396,13 @@ def stored(config: pb.SubscriptionConfig) -> bytes:
     return without_kind.SerializeToString(deterministic=True)
 
 
+def with_own_policy(settings: bytes, policy: QueueConfig) -> bytes:
+    """Returns stored settings with another `policy`, as a repeated declaration gives it."""
+    config = pb.SubscriptionConfig.FromString(settings)
+    config.policy.CopyFrom(policy)
+    return stored(config)
+
+
 def with_defaults(kind: int, settings: bytes) -> pb.SubscriptionConfig:
     """Returns the effective settings. Those of other kinds of subscription stay unset."""
     config = pb.SubscriptionConfig(kind=pb.SubscriptionKind.Name(kind))

@@ -128,10 +128,13 @@ public final class Admin {
     cluster.topicDeleted(topic);
   }
 
-  /** Creates a queue subscription with default settings that begins at the end of the topic. */
+  /**
+   * Creates a queue subscription with default settings. It begins at the end of the topic, unless
+   * the topic would then delete its records as consumed.
+   */
   public SubscriptionInfo createQueue(String topic, String subscription) {
     var config = SubscriptionConfig.newBuilder().setKind(SubscriptionKind.SUBSCRIPTION_KIND_QUEUE);
-    return createSubscription(topic, subscription, config.build(), Start.LATEST);
+    return createSubscription(topic, subscription, config.build(), Start.DEFAULT);
   }
 
   /** Creates a subscription, unless it exists with the same settings. The kind is required. */
