@@ -19,6 +19,7 @@ from dataclasses import KW_ONLY, dataclass
 from itertools import filterfalse
 from math import ceil, inf
 
+from cluster import features
 from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.interfaces import CorruptRow
 from node.base.work.pace import paced
@@ -36,6 +37,7 @@ from node.store.replica.due_commands import (
     due_expiry,
     due_trim,
     excess_producers,
+    has_more_compactions,
     is_trim_exhausted,
     is_trim_partial,
     time_to_expiry_ms,
@@ -67,11 +69,12 @@ class _Findings:
     empty_drop_scans: int = 0  # in a row, since those inputs changed
     slowest_stream: str = ""  # the subscription that held back the last trim
     has_proposed: bool = False
+    has_more_compactions: bool = False
     next_offset: int = 0  # of the partition in the last round
     growing_rounds: int = 0  # in a row, in which that offset had advanced
     quiet_state: tuple[int, ...] = ()  # the result of `_state` at the last check
     quiet_until: float = 0.0  # Before this loop time, nothing becomes due in that state.
-    aged_at_ms: float = inf  # the wall time at which the oldest batch exceeds the age limit
+    aged_at_ms: float = inf  # the wall time at which the oldest record exceeds the age limit
 
 
 @dataclass(eq=False, repr=False)
@@ -194,6 +197,7 @@ class LeaderMaintenance:
         findings.aged_at_ms = _aged_at_ms(local, settings) if quiet_ms and may_trim else inf
         findings.quiet_state = self._state(local)
         findings.has_proposed = False
+        findings.has_more_compactions = may_trim and has_more_compactions(local.store)
         findings.quiet_until = asyncio.get_running_loop().time() + quiet_ms / 1000
 
     def time_to_work_ms(self, local: LocalReplica) -> float:
@@ -211,7 +215,7 @@ class LeaderMaintenance:
         findings = self._findings[local.group_id]
         while 0 < findings.empty_drop_scans < _DROP_SCANS:  # Any deletion would restart them.
             self._drop(local)
-        if findings.empty_drop_scans < _DROP_SCANS:
+        if findings.empty_drop_scans < _DROP_SCANS or findings.has_more_compactions:
             return 0
         if is_trim_partial(local.store) or local.store.clock.is_correcting:
             return 0
@@ -273,6 +277,9 @@ class LeaderMaintenance:
         except CorruptRow as error:
             self.damaged(local, error)
             return False
+        if has_more_compactions(local.store):  # An instance does not follow the catalog's version.
+            version = min(features.SINGLE_EXPIRIES, self.catalog.counters.machine_version)
+            self._propose(local, local.store.due_machine_version(version))
         for command in (trim, *due_compactions(local.store)):
             self._propose(local, command)
         return is_trim_exhausted(local.store)

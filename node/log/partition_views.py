@@ -219,16 +219,16 @@ class PartitionViews:
 def _possible_causes(machine: PartitionMachine, *, was_recovered: bool) -> str:
     """Lists the possible causes of a record's removal, since the actual one is not stored."""
     causes = {
-        "lost with a damaged disk": machine.compaction_serial and was_recovered,
+        "lost with a damaged disk": machine.has_erased and was_recovered,
         "aborted with its transaction": machine.transactions.removals,
-        "removed by compaction": machine.compaction_serial,
-        "removed by retention": machine.compaction_serial and machine.queues.have_given_up,
-        "deleted by a Redis client": machine.compaction_serial and machine.entries.writers,
+        "removed by compaction": machine.has_erased,
+        "removed by retention": machine.may_have_expired_singly,
+        "deleted by a Redis client": machine.has_erased and machine.entries.writers,
     }
     return " or ".join(text for text, is_possible in causes.items() if is_possible)
 
 
 def _last_append_time_ms(store: PartitionStore) -> int:
     """Returns 0 if there is no record."""
-    last = store.machine.compacted.skip_back(store.machine.visible_end - 1)
-    return store.appended_at_ms(last) or 0
+    last = store.machine.last_stored_before(store.machine.visible_end)
+    return 0 if last is None else store.appended_at_ms(last) or 0

@@ -198,6 +198,16 @@ class Partition:
         """Counts the removals by compaction. Those of aborts never affect a stable record."""
         return self.compacted.serial - self.transactions.removals
 
+    @property
+    def has_erased(self) -> bool:
+        """Whether anything but retention and aborts has removed single records."""
+        return self.compaction_serial > self.compacted.expiries
+
+    @property
+    def may_have_expired_singly(self) -> bool:
+        """Before `expiries` were counted, retention removed single records among dead letters."""
+        return self.compacted.expiries > 0 or (self.has_erased and self.queues.have_given_up)
+
     def count_records(self, first: int = 0, end: int | None = None) -> int:
         """Returns the number of records with first <= offset < end, by default stable ones."""
         first = self.live_offset(first)
@@ -238,13 +248,17 @@ class Partition:
             bits &= ~range_bits(begin - base, min(end, hole.next_offset) - begin)
         return bits
 
-    def removable(self, base: int, bits: int) -> int:
-        """Returns those of the records that compaction may remove. The last record stays, so that
-        the end of the partition can be read, and so does all that a queue or a redrive needs."""
-        end = min(self.stable_offset, self.compacted.skip_back(self.next_offset - 1))
+    def removable(self, base: int, bits: int, *, is_retention: bool = False) -> int:
+        """Returns those of the records that a Compact may remove. Dead letters and the records of a
+        redrive always stay. Key compaction also spares what a queue has not settled, and the last
+        record. Before features.SINGLE_EXPIRIES, retention does so too."""
+        spares_unsettled = not is_retention or self.machine_version < features.SINGLE_EXPIRIES
+        end = self.stable_offset
+        if spares_unsettled:
+            end = min(end, self.compacted.skip_back(self.next_offset - 1))
         bits &= range_bits(0, max(0, min(bits.bit_length(), end - base)))
         for queue in self.queues:
-            bits ^= queue.needed(base, bits)
+            bits ^= queue.needed(base, bits) if spares_unsettled else queue.letters_among(base, bits)
         letters = self.redrives.departing
         if letters and self.redrives.needs(base, base + bits.bit_length()):
             shift = letters.base_offset - base

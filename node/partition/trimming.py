@@ -20,6 +20,7 @@ from node.partition.mirrors.table import Role
 from node.partition.offset_bits import SettledOffsets, ranges_of
 from node.partition.partition import Partition
 from node.partition.queues import dead_letter_steps, withdrawals
+from node.partition.queues.queue import Queue
 
 
 def trim(machine: Partition, command: c.Trim, cause: Cause | None = None) -> c.Outcome:
@@ -30,13 +31,10 @@ def trim(machine: Partition, command: c.Trim, cause: Cause | None = None) -> c.O
     former_first = machine.first_offset
     end = max([command.first_offset, *(hole.next_offset for hole in command.holes)])
     deletion = Deletion(machine, end, machine.queues)
-    cause = cause or _cause_of(machine, command)
+    cause = cause or _cause_of_trim(machine, command)
     counts_drops = machine.machine_version >= features.DROP_COUNTS
     is_counted = counts_drops and cause is Cause.RETENTION and not command.is_purge
-    counted_queues = machine.queues if is_counted else ()
-    pending_before = [
-        (queue, queue.pending_records(machine.stable_offset)) for queue in counted_queues
-    ]
+    pending_before = _pending_records(machine) if is_counted else []
     spares_kept = not command.is_purge or is_mirrors_own(command)
     dead_letter_offsets = machine.queues.dead_letter_offsets(
         machine.machine_version, with_kept=spares_kept
@@ -63,8 +61,7 @@ def trim(machine: Partition, command: c.Trim, cause: Cause | None = None) -> c.O
     elif not added_holes:
         return c.Trimmed(first_offset), ()
 
-    for queue, before in pending_before:
-        withdrawals.count_trimmed(queue, before - queue.pending_records(machine.stable_offset))
+    _count_dropped(machine, pending_before)
     prefix = [(former_first, first_offset)] if former_first < first_offset else []
     holes = [
         (hole.first_offset, hole.next_offset)
@@ -87,13 +84,26 @@ def _remove_prefix(machine: Partition, first_offset: int) -> None:
     machine.redrives.trim(first_offset)
 
 
-def _cause_of(machine: Partition, command: c.Trim) -> Cause:
+def _pending_records(machine: Partition) -> list[tuple[Queue, int]]:
+    return [(queue, queue.pending_records(machine.stable_offset)) for queue in machine.queues]
+
+
+def _count_dropped(machine: Partition, pending_before: list[tuple[Queue, int]]) -> None:
+    for queue, before in pending_before:
+        withdrawals.count_trimmed(queue, before - queue.pending_records(machine.stable_offset))
+
+
+def _cause_of_trim(machine: Partition, command: c.Trim) -> Cause:
     """Returns the cause under which the accounts count the records of a trim."""
     if command.is_purge:
         return Cause.RETENTION if is_mirrors_own(command) else Cause.PURGE
-    departed = machine.redrives.departed
     ranges = [(machine.first_offset, command.first_offset)]
     ranges += [(hole.first_offset, hole.next_offset) for hole in command.holes]
+    return _cause_of_expiry(machine, ranges)
+
+
+def _cause_of_expiry(machine: Partition, ranges: list[tuple[int, int]]) -> Cause:
+    departed = machine.redrives.departed
     if not all(departed.holds_range(first, end) for first, end in ranges):
         return Cause.RETENTION
     # These dead letters were redriven or purged earlier.
@@ -139,19 +149,37 @@ def compact(machine: Partition, command: c.Compact | c.EndCompaction) -> c.Outco
     assert base % CHUNK_OFFSETS == 0, f"no chunk begins at {base}"
     # In these bitmaps, bit i stands for the offset `base` + i.
     wanted = command.bits & machine.stored_bits(base, CHUNK_OFFSETS)
-    bits = machine.removable(base, wanted)
+    bits = machine.removable(base, wanted, is_retention=command.is_retention)
     records = bits.bit_count()
     # The command has only the size of all its records, so that of a part is an estimate.
     stored_bytes = command.stored_bytes * records // max(1, command.bits.bit_count())
-    deletion = Deletion(machine, base + bits.bit_length(), ())  # No queue needs these records.
-    if not (bits and machine.compacted.add(base, bits, stored_bytes)):
+    if not (bits and machine.compacted.has_room_for(base)):
         return c.RecordsCompacted(held_records=wanted.bit_count()), ()
-    if command.is_retention:
-        deletion.count(Cause.RETENTION, list(ranges_of(base, bits)))
+    if command.is_retention and machine.machine_version >= features.SINGLE_EXPIRIES:
+        _expire(machine, base, bits, stored_bytes)
     else:
-        deletion.count(Cause.COMPACTION, [(base, base + bits.bit_length())])
+        deletion = Deletion(machine, base + bits.bit_length(), ())  # No queue needs these records.
+        machine.compacted.add(base, bits, stored_bytes)
+        if command.is_retention:
+            deletion.count(Cause.RETENTION, list(ranges_of(base, bits)))
+        else:
+            deletion.count(Cause.COMPACTION, [(base, base + bits.bit_length())])
     compacted = c.RecordsCompacted(records, stored_bytes, wanted.bit_count() - records)
     return compacted, (compacted,)
+
+
+def _expire(machine: Partition, base: int, bits: int, stored_bytes: int) -> None:
+    """Removes single records from the partition and its queues, as a trim would."""
+    ranges = list(ranges_of(base, bits))
+    cause = _cause_of_expiry(machine, ranges)
+    deletion = Deletion(machine, base + bits.bit_length(), machine.queues)
+    pending_before = _pending_records(machine) if cause is Cause.RETENTION else []
+    machine.compacted.add(base, bits, stored_bytes)
+    machine.compacted.expiries += 1
+    for queue in machine.queues:
+        withdrawals.remove_deleted(queue, ranges)
+    _count_dropped(machine, pending_before)
+    deletion.count(cause, ranges)
 
 
 def offload(machine: Partition, segment: c.RemoteSegment) -> c.Outcome:

@@ -221,10 +221,12 @@ class PartitionCopy:
         """Returns whether a chunk is free of the records that were removed before this backup."""
         if chunk.name in self._destination.copied_names:
             return True
-        if self.summary.compaction_serial:
+        summary = self.summary
+        is_known = summary.HasField("compacted_end")
+        if summary.compaction_serial and not (is_known and summary.compacted_end <= chunk.first):
             return False
         at = bisect_right(ranges, chunk.first, key=itemgetter(0)) - 1
-        return at >= 0 and min(chunk.end, self.summary.next_offset) <= ranges[at][1]
+        return at >= 0 and min(chunk.end, summary.next_offset) <= ranges[at][1]
 
     async def _copy_chunk(self, offset: int, end: int) -> Chunk:
         """Stores the batches from the one that contains `offset` on, up to CHUNK_BYTES."""

@@ -253,6 +253,7 @@ def _summarize(machine: PartitionMachine, summary: pb.CapturePartitionResponse) 
     )
     summary.compacted_records = unrestored_records(machine)
     summary.compaction_serial = machine.compaction_serial
+    summary.compacted_end = machine.compacted.end_offset
     summary.wall_time_ms = machine.append_time_ms
     summary.next_offset = machine.visible_end
     summary.index = machine.applied_index

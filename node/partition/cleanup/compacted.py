@@ -1,5 +1,5 @@
 """Tracks the offsets whose records key compaction (machine version 8) or an abort has removed.
-Among many kept dead letters, retention adds to them too (scattered.py).
+Beside kept dead letters and delayed records, retention adds to them too (scattered.py).
 
 The set is replicated state. Reads, queues and counts follow it at once, and each replica frees the
 disk space later. Offsets are divided into *chunks* of CHUNK_OFFSETS. A *piece* describes one chunk,
@@ -74,10 +74,12 @@ class _Piece(NamedTuple):
 
 class CompactedOffsets:
     """Holds the removed offsets, which never overlap the partition's holes. `serial` counts the
-    removals, so that a replica can tell which ones it has not reclaimed."""
+    removals, so that a replica can tell which ones it has not reclaimed. `expiries` counts those
+    by retention, from features.SINGLE_EXPIRIES on."""
 
     def __init__(self) -> None:
         self.serial = 0
+        self.expiries = 0
         self._pieces: list[_Piece] = []  # sorted and disjoint
         # Item i has the records and bytes of `_pieces[:i]`. A change truncates the list, and
         # `above` completes it again.
@@ -101,6 +103,10 @@ class CompactedOffsets:
     def is_full(self) -> bool:
         """Whether the set has reached its memory limit."""
         return self._size_bytes >= STATE_BYTES_MAX
+
+    def has_room_for(self, base: int) -> bool:
+        """Returns whether the limit permits more offsets in the chunk at `base`."""
+        return not self.is_full or bool(self._overlapping(base, base + CHUNK_OFFSETS))
 
     @property
     def has_room_for_aborts(self) -> bool:
@@ -160,6 +166,16 @@ class CompactedOffsets:
         """Returns how many offsets from `first` to `end` are removed."""
         return self.above(first)[0] - self.above(end)[0]
 
+    @property
+    def end_offset(self) -> int:
+        """The offset from which none is removed."""
+        if not self._pieces:
+            return 0
+        last = self._pieces[-1]
+        if last.is_full:
+            return last.end
+        return last.first + _unpack(last.packed, last.records).bit_length()
+
     def changed_ranges(self, serial: int, offset: int) -> Iterator[tuple[int, int]]:
         """Yields ranges that cover the removals after `serial`, and all from `offset` on."""
         for piece in self._pieces.copy():
@@ -170,13 +186,6 @@ class CompactedOffsets:
 
     # --- changes ---------------------------------------------------------------------------------
 
-    def add(self, base: int, bits: int, stored_bytes: int) -> bool:
-        """Adds new offsets of the chunk at `base`. Returns False if the set is at its limit."""
-        if self.is_full and not self._overlapping(base, base + CHUNK_OFFSETS):
-            return False
-        self._add(base, bits, stored_bytes)
-        return True
-
     def add_gaps(self, first: int, end: int, kept: int) -> None:
         """Adds the new offsets from `first` to `end` that have no bit in `kept`, and never had a
         record here. It does so even if the set is at its limit."""
@@ -186,10 +195,11 @@ class CompactedOffsets:
         gaps = (range_bits(0, end - first) & ~kept) << (first % CHUNK_OFFSETS)
         for base in range(first - first % CHUNK_OFFSETS, end, CHUNK_OFFSETS):
             if gaps & _WHOLE_CHUNK:
-                self._add(base, gaps & _WHOLE_CHUNK, 0)
+                self.add(base, gaps & _WHOLE_CHUNK, 0)
             gaps >>= CHUNK_OFFSETS
 
-    def _add(self, base: int, bits: int, stored_bytes: int) -> None:
+    def add(self, base: int, bits: int, stored_bytes: int) -> None:
+        """Adds new offsets of the chunk at `base`, even if the set is at its limit."""
         if indexes := self._overlapping(base, base + CHUNK_OFFSETS):
             existing = self._pieces[indexes.start]
             bits |= _unpack(existing.packed, existing.records)
@@ -279,6 +289,8 @@ class CompactedOffsets:
         if self.serial != self._stored_serial:
             self._stored_serial = self.serial
             data = VERSION_BYTE + _SERIAL_LAYOUT.pack(self.serial)
+            if self.expiries:
+                data += _SERIAL_LAYOUT.pack(self.expiries)
             frozen.append((_SERIAL, lambda: data))
         return frozen
 
@@ -286,6 +298,8 @@ class CompactedOffsets:
         reader = SegmentReader(name, data)
         if name == _SERIAL:
             self.serial = self._stored_serial = reader.numbers(_SERIAL_LAYOUT)[0]
+            if not reader.is_at_end:
+                (self.expiries,) = reader.numbers(_SERIAL_LAYOUT)
             return
         first, end, records, stored_bytes, serial, size = reader.numbers(_PIECE_HEAD)
         self._pieces.append(_Piece(first, end, records, stored_bytes, serial, reader.take(size)))

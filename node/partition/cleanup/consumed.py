@@ -10,10 +10,11 @@ Sets of offsets are bitmaps, one for each *block*: bit i of block `number` stand
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from heapq import nlargest
 from itertools import chain, islice
 
+from node.partition.cleanup.compacted import CompactedOffsets
 from node.partition.cleanup.holes import Hole
 from node.partition.cleanup.retention import FindBatch
 from node.partition.machine import PartitionMachine
@@ -85,7 +86,7 @@ class ConsumedBatches:
         )
         holes = []
         for offset_range in nlargest(_LOOKED_UP_AT_ONCE, candidates, key=_length):
-            if hole := _whole_batches(batch_at, *offset_range):
+            if hole := _whole_batches(machine, batch_at, *offset_range):
                 holes.append(hole)
             else:
                 without_batch[offset_range] = None
@@ -102,8 +103,8 @@ class RemovableRecords:
     """Lists the records that all the subscriptions have settled, that are too old, or that were
     redriven. All of them lie below `end`.
 
-    Below `expired_end`, only dead letters and the `delayed` records, which are given as bits by
-    block number, are needed. With `skips_compacted`, records that are already removed are left out.
+    Below `expired_end`, only dead letters and the `held` records are needed, which a function
+    returns as the bits of a block.
     """
 
     def __init__(
@@ -111,11 +112,9 @@ class RemovableRecords:
         machine: PartitionMachine,
         subscription_ids: Sequence[str],
         expired_end: int,
-        delayed: Mapping[int, int],
-        *,
-        skips_compacted: bool = False,
+        held: Callable[[int], int],
     ) -> None:
-        self._compacted = machine.compacted if skips_compacted else None
+        self._compacted: CompactedOffsets | None = None
         queue_by_id = {name: machine.queues.get(name) for name in subscription_ids}
         self._queues = [queue for queue in queue_by_id.values() if queue is not None]
         stream_positions = [
@@ -125,19 +124,23 @@ class RemovableRecords:
         # Streams consume in order, so only queues can leave holes.
         self._consumed_end = min(ends) if self._queues else 0
         self._departed = machine.redrives.departed if machine.redrives.is_used else None
-        self._expired_end = expired_end
-        self._delayed = delayed
+        self.expired_end = expired_end
+        self._held = held
         self.end = max(self._consumed_end, expired_end)
         if self._departed is not None:
             self.end = machine.next_offset
         self._dead_letters = _dead_letters(machine) if self.end > machine.first_offset else {}
 
+    def skip_compacted(self, machine: PartitionMachine) -> None:
+        """Leaves out the records that are already removed, from now on."""
+        self._compacted = machine.compacted
+
     def block(self, number: int) -> int:
         """Returns the removable offsets from number * BLOCK_OFFSETS on."""
-        consumed = _below(self._consumed_end, number)
+        consumed = below(self._consumed_end, number)
         for queue in self._queues:
             consumed &= queue.settled.block(number)
-        consumed |= _below(self._expired_end, number) & ~self._delayed.get(number, 0)
+        consumed |= below(self.expired_end, number) & ~self._held(number)
         if self._departed is not None:
             consumed |= self._departed.block(number)
         if self._compacted:
@@ -149,7 +152,7 @@ class RemovableRecords:
         return self._dead_letters.get(number, 0)
 
 
-def _below(end: int, number: int) -> int:
+def below(end: int, number: int) -> int:
     """Returns the bits of a block's offsets below `end`."""
     return range_bits(0, min(BLOCK_OFFSETS, max(0, end - number * BLOCK_OFFSETS)))
 
@@ -193,7 +196,7 @@ def _dead_letters(machine: PartitionMachine) -> dict[int, int]:
     return bits_by_block
 
 
-def _whole_batches(batch_at: FindBatch, first: int, end: int) -> Hole | None:
+def _whole_batches(machine: PartitionMachine, batch_at: FindBatch, first: int, end: int) -> Hole | None:
     """Returns the batches that lie entirely within first <= offset < end."""
     first_batch = batch_at(first)
     last_batch = batch_at(end - 1)
@@ -206,6 +209,10 @@ def _whole_batches(batch_at: FindBatch, first: int, end: int) -> Hole | None:
         first_offset = first_batch.next_offset
         start_bytes += first_batch.stored_bytes
         first_index += 1
+    elif first_offset > first and (preceding := machine.holes.within(first - 1, first)):
+        # Batches without survivors lie in between, and would keep the two holes from merging.
+        first_offset = first
+        first_index = preceding[0].last_index + 1
     next_offset = min(
         last_batch.base_offset, end
     )  # compaction may have emptied the batches before it

@@ -32,8 +32,8 @@ class Hole(NamedTuple):
 
 
 class Holes:
-    """Keeps the holes sorted and merges adjacent ones. `records` and `stored_bytes` are totals. A
-    record always follows the last hole, so the partition ends with a readable batch."""
+    """Keeps the holes sorted and merges adjacent ones. `records` and `stored_bytes` are totals.
+    The partition's last batch is never in a hole."""
 
     def __init__(self) -> None:
         self.records = 0

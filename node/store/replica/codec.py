@@ -215,13 +215,6 @@ def without_batch(data: bytes) -> bytes:
     return data[: _header_bytes(data) + _BATCH_HEAD_BYTES]
 
 
-def latest_due_ms(columns: bytes, append_time_ms: int) -> int:
-    """Returns the wall time from which every record of a batch with these columns is due."""
-    parsed = pb.Columns.FromString(columns)
-    relative_ms: int = append_time_ms + max(parsed.delay_ms, default=0)
-    return max((relative_ms, *parsed.deliver_at_ms))
-
-
 def with_entry_ids(columns: bytes, id_runs: bytes) -> bytes:
     """Returns a Columns message that also has these ids."""
     return columns + pb.Columns(entry_ids=id_runs).SerializeToString()

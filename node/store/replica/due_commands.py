@@ -15,8 +15,9 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from math import inf
 
+from node.base.work.pace import paced, pause_if_due
 from node.partition.buckets import SUBSCRIPTION_BUCKETS
-from node.partition.cleanup.due_trims import BatchDue, DueTrims
+from node.partition.cleanup.due_trims import BatchDue, DueTrims, RetentionRules
 from node.partition.commands import (
     EXPIRE_PRODUCERS_MAX,
     PRODUCERS_MAX,
@@ -25,6 +26,7 @@ from node.partition.commands import (
     ExpireProducers,
     Trim,
 )
+from node.partition.offset_bits import BLOCK_OFFSETS, by_block
 from node.store.replica.rows import batch_due
 from node.store.replica.store import PartitionStore
 
@@ -52,52 +54,64 @@ def due_trim(
     `consumed_by` are done with them. The age limit spares what those in `kept_for` still need.
     """
     cutoff_ms = store.confirmed_ms() - retention_ms if retention_ms > 0 else None
-    if cutoff_ms is not None and kept_for:
-        cutoff_ms = _cutoff_sparing(store, kept_for, cutoff_ms)
-    if retention_bytes and store.machine.compacted and store.stored_bytes() <= retention_bytes:
-        retention_bytes = 0  # the total is more accurate than the sizes of single batches
+    rules = _effective(store, RetentionRules(cutoff_ms, retention_bytes, consumed_by, kept_for))
     if store.scans.trims is None:
         store.scans.trims = DueTrims(partial(_due_times, store))
-    trim = store.scans.trims.next(
-        store.machine,
-        store.stamp(),
-        store.locate_batch,
-        cutoff_ms=cutoff_ms,
-        retention_bytes=retention_bytes,
-        consumed_by=consumed_by,
-    )
+    trims = store.scans.trims
+    trim = trims.next(store.machine, store.stamp(), store.locate_batch, rules)
     if store.remote is not None:
         # Offloaded records are trimmed by whole blocks, until `refine` has fetched the index rows
         # of the block in which a limit lies.
-        start_bytes = store.machine.stored_bytes_ever - retention_bytes if retention_bytes else 0
-        first_offset = trim.first_offset if trim else store.machine.first_offset
-        store.remote.refine(
-            first_offset, cutoff_ms, start_bytes, store.clock.node_clock.monotonic_ms()
-        )
+        start_bytes = store.machine.stored_bytes_ever - rules.bytes_max if rules.bytes_max else 0
+        now_ms = store.clock.node_clock.monotonic_ms()
+        store.remote.refine(trims.expired_end, cutoff_ms, start_bytes, now_ms)
     return trim
 
 
-def _cutoff_sparing(store: PartitionStore, subscriptions: Sequence[str], cutoff_ms: int) -> int:
-    """Lowers the cutoff to the append time of the first record that a subscription still needs."""
-    done_below = min(map(store.machine.done_below, subscriptions))
-    first_needed = max(store.machine.first_offset, done_below)
-    if first_needed >= store.machine.next_offset:
-        return cutoff_ms
-    batch = store.locate_batch(first_needed)
-    return min(cutoff_ms, batch.append_time_ms) if batch else cutoff_ms
+async def count_due_records(store: PartitionStore, rules: RetentionRules, first: int = 0) -> int:
+    """Counts the records from the offset `first` on that retention would remove under these rules.
+    It reads the index rows of all batches that are too old. Raises CorruptRow."""
+    trims = DueTrims(partial(_due_times, store))
+    rules = _effective(store, rules)
+    expiry = trims.expiry(store.machine, store.locate_batch, rules)
+    while trims.is_partial:
+        await pause_if_due()
+        expiry = trims.expiry(store.machine, store.locate_batch, rules)
+    machine = store.machine
+    count = machine.count_records(first, expiry.first_offset)
+    end = min(expiry.removable.end, machine.stable_offset)
+    async for number, bits in paced(by_block(max(first, expiry.first_offset), end)):
+        if bits := bits & machine.stored_bits(number * BLOCK_OFFSETS, BLOCK_OFFSETS):
+            count += (bits & expiry.removable.block(number)).bit_count()
+    return count
 
 
-def _due_times(store: PartitionStore, offset: int) -> Iterator[BatchDue]:
+def _effective(store: PartitionStore, rules: RetentionRules) -> RetentionRules:
+    """Drops a size limit that the partition meets. Once single records have been removed, its
+    total is more accurate than the sizes of its batches."""
+    if rules.bytes_max and store.machine.compacted and store.stored_bytes() <= rules.bytes_max:
+        return rules._replace(bytes_max=0)
+    return rules
+
+
+def _due_times(store: PartitionStore, offset: int, cutoff_ms: int) -> Iterator[BatchDue]:
     """Yields the delivery times of the batches from `offset` on, first remote and then local."""
     if store.remote is not None:
-        yield from store.remote.due_times(offset)
-    yield from map(batch_due, store.live_rows(max(offset, store.machine.remote.end_offset)))
+        yield from store.remote.due_times(offset, cutoff_ms)
+    for row in store.live_rows(max(offset, store.machine.remote.end_offset)):
+        yield batch_due(row, cutoff_ms)
 
 
 def due_compactions(store: PartitionStore) -> Sequence[Compact]:
-    """Returns what the last `due_trim` has found among kept dead letters, to propose after it."""
+    """Returns the single records that the last `due_trim` has found, to propose after it."""
     trims = store.scans.trims
     return () if trims is None else trims.compactions
+
+
+def has_more_compactions(store: PartitionStore) -> bool:
+    """Returns whether the next `due_trim` may find single records, even if nothing changes."""
+    trims = store.scans.trims
+    return trims is not None and trims.has_more
 
 
 def is_trim_partial(store: PartitionStore) -> bool:
@@ -113,10 +127,11 @@ def is_trim_exhausted(store: PartitionStore) -> bool:
 
 
 def time_to_retention_ms(store: PartitionStore, retention_ms: int) -> float:
-    """Returns the time until the oldest batch exceeds the age limit, which is negative if it
-    already does. Raises CorruptRow."""
-    oldest = store.locate_batch(store.machine.first_offset)
-    return inf if oldest is None else oldest.append_time_ms + retention_ms - store.confirmed_ms()
+    """Returns the time until the oldest record exceeds the age limit, which is negative if it
+    already does. Call it after `due_trim`. Raises CorruptRow."""
+    trims = store.scans.trims or DueTrims(partial(_due_times, store))
+    oldest_ms = trims.oldest_time_ms(store.machine, store.locate_batch)
+    return oldest_ms + retention_ms - store.confirmed_ms()
 
 
 # --- producers -----------------------------------------------------------------------------------

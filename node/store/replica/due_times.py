@@ -15,9 +15,7 @@ from node.partition.offset_bits import SettledOffsets, offsets_of, range_bits
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Waiting
 from node.store.replica.records import PartitionRecords
-from node.store.replica.rows import row_columns, row_features
-from node.store.storage.record_index import RecordRow
-from node.v1.command_pb2 import Columns
+from node.store.replica.rows import due_times_ms, row_features
 
 # These bound the work. Beyond them, the result may be later than the true one.
 _ROWS_MAX = 10_000
@@ -63,16 +61,8 @@ def _earliest_in_log(records: PartitionRecords, done: SettledOffsets) -> int | N
                 times.append(appended_ms)
             break  # No later record can have been due before this one.
         bits = done.unsettled(stored.base_offset, range_bits(0, stored.record_count))
-        times += _due_times(stored, bits)
+        times_ms = due_times_ms(stored)
+        times += (times_ms[delta] for delta in offsets_of(0, bits))
         done = done.copy()
         done.raise_to(stored.next_offset)
     return min(times, default=None)
-
-
-def _due_times(stored: RecordRow, bits: int) -> list[int]:
-    columns = Columns.FromString(row_columns(stored))
-    zeros = [0] * stored.record_count
-    at_ms = columns.deliver_at_ms or zeros
-    after_ms = columns.delay_ms or zeros
-    appended_ms = stored.append_time_ms
-    return [max(at_ms[delta], appended_ms + after_ms[delta]) for delta in offsets_of(0, bits)]

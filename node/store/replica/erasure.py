@@ -59,6 +59,6 @@ class Erasure:
 def may_have_erased(machine: PartitionMachine, appended_at_ms: int) -> bool:
     """Returns whether a record of that time may have been deleted or compacted. Retention and
     consumption do not count, because a standby repeats those from a log that is far behind."""
-    if machine.compaction_serial:
+    if machine.has_erased:
         return True
     return any(one.last_at_ms >= appended_at_ms for one in machine.accounts.deletions.removals[-1:])

@@ -352,16 +352,20 @@ class RemotePart:
             return self._last_time_ms(block) if is_last else self._first_time_ms(block)
         return None
 
-    def due_times(self, offset: int) -> Iterator[BatchDue]:
-        """Yields when each batch may be delivered. An uncached block gets its latest such time."""
+    def due_times(self, offset: int, cutoff_ms: int) -> Iterator[BatchDue]:
+        """Yields when each batch may be delivered. An uncached block gets its latest such time. If
+        that is not before the cutoff, its rows are fetched for a later call."""
         for first, ref, block in self._blocks(offset):
-            if not (block.delay_ms or block.deliver_at_ms):
-                yield BatchDue(first, block.next_offset, 0)
+            due_at_ms = max(self._last_time_ms(block) + block.delay_ms, block.deliver_at_ms)
+            if not (block.delay_ms or block.deliver_at_ms) or due_at_ms < cutoff_ms:
+                yield BatchDue(first, block.next_offset)
             elif (piece := self._cache.peek(ref)) is not None:
-                yield from map(batch_due, self._rows_in(piece, first, self._extent(None)))
+                for row in self._rows_in(piece, first, self._extent(None)):
+                    yield batch_due(row, cutoff_ms)
             else:
-                due_at_ms = max(self._last_time_ms(block) + block.delay_ms, block.deliver_at_ms)
-                yield BatchDue(first, block.next_offset, due_at_ms)
+                if self._first_time_ms(block) < cutoff_ms:
+                    self._cache.prefetch([ref])
+                yield BatchDue(first, block.next_offset, due_at_ms, bits=-1)
 
     def refine(self, offset: int, cutoff_ms: int | None, start_bytes: int, now_ms: int) -> None:
         """Fetches the rows of the first block that retention keeps, if a limit lies within it. The

@@ -19,9 +19,10 @@ from node.partition.cleanup.due_trims import BatchDue
 from node.partition.cleanup.retention import BatchLocation
 from node.partition.commands import RecordsAppended
 from node.partition.machine import PartitionMachine
-from node.partition.offset_bits import bytes_of
+from node.partition.offset_bits import bits_at, bytes_of
 from node.store.replica import codec
 from node.store.storage.record_index import OFFSET_MAX, RecordRow
+from node.v1.command_pb2 import Columns
 
 # A row's opaque columns begin with the bytes stored before its batch, its size and its features.
 _ROW_HEAD = struct.Struct("<QIQ")
@@ -94,12 +95,23 @@ def index_row(appended: RecordsAppended) -> RecordRow:
     )
 
 
-def batch_due(row: RecordRow) -> BatchDue:
-    """Returns when all records of the batch are due. The time is 0 if none is delayed."""
-    due_at_ms = 0
-    if row_features(row) & FEATURES["delay"]:
-        due_at_ms = codec.latest_due_ms(row_columns(row), row.append_time_ms)
-    return BatchDue(row.base_offset, row.next_offset, due_at_ms)
+def batch_due(row: RecordRow, cutoff_ms: int) -> BatchDue:
+    """Returns when the records of a batch are due, and which are so at or after `cutoff_ms`."""
+    if not row_features(row) & FEATURES["delay"]:
+        return BatchDue(row.base_offset, row.next_offset)
+    times_ms = due_times_ms(row)
+    later = [delta for delta, due_at_ms in enumerate(times_ms) if due_at_ms >= cutoff_ms]
+    first_due_at_ms = min((times_ms[delta] for delta in later), default=0)
+    bits = bits_at(later, row.record_count)
+    return BatchDue(row.base_offset, row.next_offset, max(times_ms), bits, first_due_at_ms)
+
+
+def due_times_ms(row: RecordRow) -> list[int]:
+    """Returns the wall time from which each record of the row's batch is due."""
+    columns = Columns.FromString(row_columns(row))
+    zeros = [0] * row.record_count
+    times = zip(columns.deliver_at_ms or zeros, columns.delay_ms or zeros, strict=True)
+    return [max(at_ms, row.append_time_ms + delay_ms) for at_ms, delay_ms in times]
 
 
 def trimmed_ranges(machine: PartitionMachine | None) -> list[tuple[int, int]]:

@@ -31,6 +31,7 @@ from node.base.records.sparse import batch_count, shrunk
 from node.base.work.pace import BACKGROUND_PAUSE_S, pause_if_due
 from node.partition.commands import Append
 from node.store.replica import codec
+from node.store.replica.erasure import Erasure
 from node.store.replica.instance import UNSWEPT, InstanceStore, unswept_name
 from node.store.replica.local import LocalReplica, LocalReplicas
 from node.store.replica.rows import row_bytes, stored_batch
@@ -159,7 +160,7 @@ class CompactionSweeper:
                 empty.rows.append(row)
                 empty.entry_bytes += entry.size + STORED_OVERHEAD_BYTES if entry else 0
                 continue
-            removed = machine.compacted.bits(row.base_offset, row.record_count)
+            removed = Erasure.of(machine).bits(row)
             entry = local.log.entry(row.entry_index) if removed else None
             if empty.rows:
                 empty_ranges.append(_EmptyRange())
@@ -282,7 +283,7 @@ class CompactionSweeper:
                 store.index.delete(batch, row.base_offset, row.base_offset + 1)
                 saved_bytes += row_bytes(row)
                 continue
-            removed = machine.compacted.bits(row.base_offset, row.record_count)
+            removed = Erasure.of(machine).bits(row)
             data = store.stored_command(row) if removed and may_rewrite else None
             if data is not None and (smaller := _without(data, row, removed)):
                 store.index.replace_command(batch, row, smaller)
@@ -313,7 +314,7 @@ def _next_rows(
 
 def _is_partly_removed(store: PartitionStore, row: RecordRow) -> bool:
     """Returns whether the batch is a candidate for a rewrite, which decompresses it."""
-    removed = store.machine.compacted.bits(row.base_offset, row.record_count)
+    removed = Erasure.of(store.machine).bits(row)
     return bool(removed) and store.machine.live_offset(row.base_offset) < row.next_offset
 
 

@@ -159,7 +159,7 @@ async def test_the_records_between_letters_leave_the_disk(
         await queue.publish(b"later")
         await queue.drain()
     assert await outcomes(queue, after_s=120) == dict(waiting=12)
-    assert state_of(queue)[0].count_records() == 13  # The last record stays.
+    assert state_of(queue)[0].count_records() == 12
     assert not stored_rows(cluster.nodes[1], b"consumed" * 20)
     await restart(cluster)
     assert await redriven(queue, reason_contains="bad", max_records=6) == 6

@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from node.partition.cleanup import scattered
 from node.partition.queues import kept_letters, stored_failures
 from node.protocols.amqp import methods as m
 from tests.simulation.amqp.harness import with_amqp
@@ -64,10 +63,9 @@ async def test_a_policy_makes_any_subscription_drop_its_dead_letters(cluster):
 
 @pytest.fixture
 def small_limits(monkeypatch):
-    """Makes a few letters keep their reasons on disk, and have the records among them removed."""
+    """Makes a few letters keep their reasons on disk."""
     monkeypatch.setattr(kept_letters, "DETAILED_ROWS_MAX", 1)
     monkeypatch.setattr(stored_failures, "UNSAVED_BYTES_MAX", 1)
-    monkeypatch.setattr(scattered, "KEPT_LETTERS_MIN", 1)
 
 
 async def keep_some(site, placement):

@@ -100,7 +100,7 @@ async def test_kept_dead_letters_are_no_loss_to_retention(cluster, client, *, ke
     assert (impact.deleted_messages, impact.may_delete_data) == (12 - kept, kept < 12)
     await client.admin.alter_topic("orders", retention_ms=1_000, allow_data_loss=True)
     await asyncio.sleep(_SETTLED_S)
-    assert await stored(client) == min(kept + 1, 12), "the last batch stays behind a kept letter"
+    assert await stored(client) == kept
 
 
 @with_client(nodes=1, until_s=600)

@@ -59,7 +59,7 @@ def test_the_set_agrees_with_one_large_bitmap(seed: int) -> None:
         if random.random() < 0.75:
             base = random.randrange(5) * CHUNK_OFFSETS
             if bits := random_chunk(random) & ~(model >> base):
-                assert table.add(base, bits, 7 * bits.bit_count())
+                table.add(base, bits, 7 * bits.bit_count())
                 model |= bits << base
         else:
             first = random.randrange(END)

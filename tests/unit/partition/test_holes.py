@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from node.partition.cleanup.consumed import ConsumedBatches, RemovableRecords
-from node.partition.cleanup.due_trims import DueTrims
+from node.partition.cleanup.due_trims import DueTrims, RetentionRules
 from node.partition.cleanup.holes import HOLES_MAX, Hole, Holes
 from node.partition.cleanup.retention import BatchLocation
 from node.partition.commands import (
@@ -116,7 +116,7 @@ class Partition:
 
 def find_holes(consumed, partition, *subscriptions):
     machine = partition.machine
-    removable = RemovableRecords(machine, subscriptions, 0, {})
+    removable = RemovableRecords(machine, subscriptions, 0, lambda _number: 0)
     return consumed.find(machine, removable, partition.batch_at, first_offset=machine.first_offset)
 
 
@@ -158,16 +158,14 @@ def test_batches_go_that_all_subscriptions_are_done_with_and_no_others(seed: int
 def test_a_dead_letter_that_can_not_leave_keeps_its_batch_alone(seed: int) -> None:
     """Its topic is missing, and all records here are too old."""
     random = Random(seed)
-    partition, due, now = Partition(random), DueTrims(lambda _offset: iter(())), Stamp(1, 1_000)
+    partition, due, now = Partition(random), DueTrims(lambda _offset, _cutoff_ms: iter(())), Stamp(1, 1_000)
     machine, number = partition.machine, partition.machine.queues.get("one").number  # type: ignore[union-attr]
     letters = random.sample(range(machine.next_offset), 3)
     for offset in letters:
         partition.apply(Deliver(NOW, (QueueUpdate(number, given_up=(GiveUp(1, offset, 1),)),)))
 
     def left() -> list[BatchLocation]:
-        trim = due.next(
-            machine, now, partition.batch_at, cutoff_ms=990, retention_bytes=0, consumed_by=()
-        )
+        trim = due.next(machine, now, partition.batch_at, RetentionRules(cutoff_ms=990))
         if trim is not None:
             partition.apply(trim)
         return [batch for batch in partition.batches if not partition.is_gone(batch)]

@@ -274,7 +274,7 @@ def test_aborted_runs_mix_with_compacted_offsets(run_max: int) -> None:
         table.add_range(first, end, 7 * (end - first))
         model |= range_bits(first, end - first)
         if random.random() < 0.01 and not model >> (offset := random.randrange(end)) & 1:
-            assert table.add(offset - offset % CHUNK_OFFSETS, 1 << offset % CHUNK_OFFSETS, 7)
+            table.add(offset - offset % CHUNK_OFFSETS, 1 << offset % CHUNK_OFFSETS, 7)
             model |= 1 << offset
         above = (model >> (offset := random.randrange(end))).bit_count()
         assert (table.bits(0, end), table.above(offset)) == (model, (above, 7 * above))

@@ -43,7 +43,9 @@ def deleter_of(machine: Partition, offset: int) -> str:
     is_known = machine.has_accounts and offset >= deletions.complete_from
     causes = ["retention"]
     if machine.compacted.bits(offset, 1):
-        causes = ["compaction", "retention"] if machine.queues.have_given_up else ["compaction"]
+        causes = ["compaction"] if machine.has_erased or not machine.compacted.expiries else []
+        if machine.may_have_expired_singly:
+            causes.append("retention")
         if machine.transactions.removals:
             causes.append("the abort of its transaction")
     elif not is_known:

@@ -32,7 +32,7 @@ function* spaceHolders({ name, blocking_transaction: blocking, withheld_records 
     yield `It keeps ${plural(withheld_records, "record")} until transaction ${blocking.transaction_id} ends or is aborted.`;
   }
   if (subscriptions.some((it) => it.dead_letter_wait_reason)) {
-    yield "It keeps the batches of its waiting dead letters, until those leave or are discarded.";
+    yield "It keeps its waiting dead letters, until those leave or are discarded.";
   }
   if (subscriptions.some((it) => it.known_as === "MQTT session")) {
     yield "It is the backlog of an MQTT session, and is deleted with the session.";
