@@ -202,7 +202,7 @@ CASES = {
         ],
         JOB,
     ),
-    "QuorumqDeadLetters": hourly_total("quorumq_dead_letters_total"),
+    "QuorumqDeadLetters": replace(hourly_total("quorumq_dead_letters_total"), minute=73),
     "QuorumqDeadLettersLost": hourly_total("quorumq_lost_dead_letters_total"),
     "QuorumqRetentionDropsRecords": retention_losses(3, "0x2 3x30", "5x2 0x30"),
     "QuorumqRecordsLostToRetention": hourly_total("quorumq_retention_dropped_records_total"),
@@ -253,12 +253,15 @@ def beside_a_delay_queue(metric, total):
 DELAY_CASES = [
     (
         "QuorumqDeadLetters",
-        beside_a_delay_queue("quorumq_plain_dead_letters_total", "quorumq_dead_letters_total"),
+        replace(
+            beside_a_delay_queue("quorumq_plain_dead_letters_total", "quorumq_dead_letters_total"),
+            minute=73,
+        ),
     ),
     (
         "QuorumqDeadLetters",
         AlertCase(
-            71,
+            73,
             [
                 ("quorumq_routed_dead_letters_total", NODE, "0x70 7x100", "0x170"),
                 ("quorumq_plain_dead_letters_total", NODE, "0x170", "0x170"),
@@ -282,6 +285,17 @@ def beside(name, *quiet_series):
     return name, replace(CASES[name], series=CASES[name].series + series)
 
 
+def new_dead_letters(labels):
+    """The old dead letters of another topic are not named."""
+    old = JOB | {"topic": "old", "kind": "dead_letters"}
+    series = [
+        ("quorumq_plain_dead_letters_total", NODE, "0x70 7x100", "0x170"),
+        ("quorumq_problem", NODE | labels, "_x71 7x100", "_"),
+        ("quorumq_problem", NODE | old, "5x170", "5x170"),
+    ]
+    return "QuorumqDeadLetters", AlertCase(73, series, TOPIC, "7")
+
+
 def unless_stopped(*, downtime_s, ahead_s):
     """In the quiet scenario the clocks are right, and one node is late to accept the downtime."""
     series = [
@@ -299,6 +313,8 @@ DOWNTIME_CASES = [
     ("QuorumqRetentionDropsRecords", retention_losses(21, "5 _x20 3x30", "5 _x20 5x30")),
 ]
 FALSE_ALARM_CASES = [
+    new_dead_letters(SUBSCRIPTION | {"kind": "dead_letters_wait"}),
+    new_dead_letters(TOPIC | {"kind": "dead_letters"}),
     # A public certificate of 45 days is renewed when 15 are left.
     ("QuorumqCertificateExpiresSoon", expiry(9, 14, "9d 0h 0m 0s", "public")),
     # Only a node that is partly cut off names this topic.
@@ -344,7 +360,10 @@ def scenario(name, case, *, fires):
     silent_minutes = range(case.minute if fires else case.minute + 20)
     checks = [{"alertname": name, "eval_time": f"{minute}m"} for minute in silent_minutes]
     if fires:
-        summary = re.sub(r"{{ \$value[^}]*}}", case.value, RULES[name]["annotations"]["summary"])
+        branch = r"\1" if "topic" in case.labels else r"\2"
+        conditional = r"{{ if \$labels.topic }}(.*){{ else }}(.*){{ end }}"
+        summary = re.sub(conditional, branch, RULES[name]["annotations"]["summary"])
+        summary = re.sub(r"{{ \$value[^}]*}}", case.value, summary)
         summary = re.sub(r"{{ \$labels\.(\w+) }}", lambda found: case.labels[found[1]], summary)
         labels = {**case.labels, **RULES[name]["labels"]}
         alert = {"exp_labels": labels, "exp_annotations": {"summary": summary}}

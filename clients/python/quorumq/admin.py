@@ -363,7 +363,7 @@ class Admin(ServiceCalls):
             failed_attempts_max: The number of failures after which a record is dead-lettered. The
                 default is 20 with a dead-letter topic, and otherwise 0, which means no limit.
             dead_letter_topic: The topic that receives dead letters, which you must create. Without
-                this setting, they are dropped.
+                this setting, the subscription keeps them until they are redriven or purged.
             lease_ms: The duration of a lease. The default of 0 means as long as the session.
             ordered_by_key: Whether a record waits until the previous one with its key is
                 acknowledged or dead-lettered.

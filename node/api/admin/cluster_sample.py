@@ -194,6 +194,8 @@ async def totals_of(
         totals.backlog_records += subscription.backlog_records
         totals.leased_records += subscription.leased_records
         totals.failing_records += subscription.failing_records
+        if subscription.dead_letter_wait_reason:
+            totals.dead_letter_records += subscription.dead_lettering_records
     return totals
 
 

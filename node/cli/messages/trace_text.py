@@ -15,6 +15,7 @@ from node.cli.activity.accounts import cause_name
 from node.cli.framework.given_names import QUEUE_SUBSCRIPTION
 from node.cli.framework.output import shown, shown_bytes, shown_name, shown_time
 from quorumq.v1 import admin_pb2 as pb
+from quorumq.v1.queues_pb2 import REMOVAL_CAUSE_REDRIVE
 
 _RANGES_MAX = 10
 _STATES = {
@@ -104,7 +105,9 @@ def _subscription(trace: pb.RecordTrace, subscription: pb.SubscriptionTrace) -> 
     kind = enum_name(pb.SubscriptionKind.DESCRIPTOR, subscription.kind).lower()
     last = subscription.deliveries[-1]
     state = _STATES.get(last.state, "not known")
-    if last.HasField("removal_cause") and last.state != pb.TRACE_STATE_DEAD_LETTERED:
+    if last.removal_cause == REMOVAL_CAUSE_REDRIVE:
+        state = "redriven or moved"
+    elif last.HasField("removal_cause") and last.state != pb.TRACE_STATE_DEAD_LETTERED:
         state = f"removed ({cause_name(last.removal_cause)})"
     redrives = len(subscription.deliveries) - 1
     noun = "redrives" if redrives > 1 else "redrive"

@@ -99,7 +99,7 @@ _with_settings = options(
     click.option(
         "--dead-letter-topic",
         shell_complete=complete_topic,
-        help="Topic that receives dead letters.",
+        help="Topic that receives dead letters. Default: the subscription keeps them.",
     ),
     click.option(
         "--filter",

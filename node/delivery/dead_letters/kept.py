@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 from heapq import merge, nsmallest
-from itertools import islice
+from itertools import chain, islice
 from operator import itemgetter
 from typing import NamedTuple
 
@@ -17,7 +17,7 @@ from node.base.rpc.errors import RequestRefused
 from node.delivery.dead_letters.letters import Letter
 from node.partition.offset_bits import first_bit, inclusive_ranges, offsets_of
 from node.partition.queues.queue import Queue
-from node.partition.queues.rows import DeadLetters, numbered
+from node.partition.queues.rows import DeadLetters, among, numbered
 from node.partition.queues.update import shown_reason
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.read_only import id_in
@@ -54,6 +54,18 @@ class FailureReader:
                 n: one for one in failures for n in offsets_of(one.base_offset, one.bits)
             }
         return self._by_row.get(row_id, {}).get(offset, row)
+
+
+def failures_at(queue: Queue, offsets: list[int]) -> dict[int, DeadLetters]:
+    """Returns how the kept or pending letters among the sorted offsets have failed."""
+    failures: dict[int, DeadLetters] = {}
+    reader = FailureReader(queue)
+    wanted = tuple(offsets)
+    for row_id, row in chain(queue.dead_letters.items(), queue.kept_letters.items()):
+        found: dict[int, None] = {}
+        among(row, wanted, found)
+        failures.update((offset, reader.row_at(row_id, row, offset)) for offset in found)
+    return failures
 
 
 class KeptLetters:

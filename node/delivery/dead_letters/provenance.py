@@ -15,10 +15,13 @@ import re
 from datetime import datetime
 
 from node.base.records.deaths import LETTER_PREFIX, deaths_of, reason_of
+from node.delivery.dead_letters.kept import failures_at
 from node.delivery.dead_letters.letters import RETURN_PREFIX, Letter, letter_of
 from node.delivery.dead_letters.targets import QueueAddress, TargetFinder, address_of
 from node.partition.commands import ADDRESSED, Append
 from node.partition.machine import PartitionMachine
+from node.partition.queues.queue import Queue
+from node.partition.queues.update import shown_reason
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.topics.model import Topic, namespace_of
 from node.store.replica import codec
@@ -32,6 +35,8 @@ from quorumq.v1.records_pb2 import Record
 
 # Before machine version 10, a routed letter has this dedup id. The group is its subscription's id.
 _EARLIER_ID = re.compile(r"[^/]+/\d+/([^/]+)/\d+")
+# The size of a transfer counts only its records, which lack the history of a kept letter.
+_NOTED_ATTEMPTS_MAX = 2_000
 
 
 def append_of(local: LocalReplica, row: RecordRow) -> Append | None:
@@ -117,14 +122,13 @@ def _routed_details(
 
 
 class NotesBuilder:
-    """Collects the RedriveNotes of one batch of copies."""
+    """Collects the RedriveNotes of one batch of copies. Kept letters have no dead-letter topic."""
 
-    def __init__(self, dead_letter_topic: Topic, partition: int) -> None:
-        self._notes = pb.RedriveNotes(
-            dead_letter_topic=dead_letter_topic.name,
-            dead_letter_topic_id=dead_letter_topic.topic_id,
-            dead_letter_partition=partition,
-        )
+    def __init__(self, dead_letter_topic: Topic | None, partition: int) -> None:
+        self._notes = pb.RedriveNotes(dead_letter_partition=partition)
+        if dead_letter_topic is not None:
+            self._notes.dead_letter_topic = dead_letter_topic.name
+            self._notes.dead_letter_topic_id = dead_letter_topic.topic_id
         self._indexes: dict[bytes, int] = {}
         self._is_complete = True
 
@@ -133,8 +137,10 @@ class NotesBuilder:
         found = details_of(records_pb2.Record.FromString(body), append)
         if found is None:
             self._is_complete = False
-            return
-        details, source_offset = found
+        else:
+            self.add_details(offset, *found)
+
+    def add_details(self, offset: int, details: pb.LetterDetails, source_offset: int) -> None:
         notes = self._notes
         # Equal details are stored once, and records refer to them by index.
         index = self._indexes.setdefault(details.SerializeToString(), len(self._indexes))
@@ -149,12 +155,36 @@ class NotesBuilder:
         return self._notes.SerializeToString() if self._is_complete else b""
 
 
+def kept_notes(
+    topic: Topic, partition: int, subscription: str, queue: Queue | None, offsets: list[int]
+) -> bytes:
+    """Returns the RedriveNotes of the copies of dead letters that still lie in their queue."""
+    failures = {} if queue is None else failures_at(queue, offsets)
+    notes = NotesBuilder(None, partition)
+    attempts_left = _NOTED_ATTEMPTS_MAX
+    for offset in offsets:
+        details = _source(topic, partition, subscription)
+        if (failure := failures.get(offset)) is not None:
+            details.reason = shown_reason(failure.reason)
+            details.failed_attempts = failure.history.failed_attempts
+            details.at_ms = failure.given_up_at_ms
+            for attempt in failure.history.attempts if attempts_left > 0 else ():
+                details.attempts.add(at_ms=attempt.at_ms, reason=shown_reason(attempt.reason))
+        attempts_left -= len(details.attempts)
+        notes.add_details(offset, details, offset)
+    return notes.encode()
+
+
 def move_notes(topic: Topic, partition: int, subscription: str, offsets: list[int]) -> bytes:
     """Returns the RedriveNotes of copies that a move has taken from a queue's backlog."""
-    source = pb.LetterDetails(
+    source = _source(topic, partition, subscription)
+    return pb.RedriveNotes(moved_from=source, moved_offsets=offsets).SerializeToString()
+
+
+def _source(topic: Topic, partition: int, subscription: str) -> pb.LetterDetails:
+    return pb.LetterDetails(
         topic=topic.name, topic_id=topic.topic_id, partition=partition, subscription=subscription
     )
-    return pb.RedriveNotes(moved_from=source, moved_offsets=offsets).SerializeToString()
 
 
 def former_id(topic: Topic) -> str:

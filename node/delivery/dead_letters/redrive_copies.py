@@ -29,6 +29,7 @@ from node.delivery.dead_letters.provenance import (
     LetterRecognizer,
     NotesBuilder,
     append_of,
+    kept_notes,
     move_notes,
 )
 from node.delivery.dead_letters.readdressing import readdressed
@@ -141,10 +142,13 @@ async def _read_from_queue(
             originals.append((letter, record))
             offsets.append(offset)
         await pause_if_due()
-    notes = b""
+    row = catalog.subscription_by_id(letters.kept_by)
+    name = row.name if row else ""
     if letters.moves_backlog:
-        row = catalog.subscription_by_id(letters.kept_by)
-        notes = move_notes(topic, local.partition, row.name if row else "", offsets)
+        notes = move_notes(topic, local.partition, name, offsets)
+    else:
+        queue = local.store.machine.queues.get(letters.kept_by)
+        notes = kept_notes(topic, local.partition, name, queue, offsets)
     return Copies(originals, [record.SerializeToString() for _, record in originals], notes)
 
 

@@ -21,6 +21,36 @@ def positions(traces):
 
 
 @pytest.mark.longer
+@pytest.mark.parametrize("target", ["", "missing"])
+@shop(copies=1, dead_copies=1)
+async def test_a_kept_letter_is_counted_and_followed_through_its_redrive(s, *, target):
+    await s.queue(dead_letter_topic=target)
+    await s.admin.create_subscription("dead", "other", kind="queue")
+    await s.send(b"a", b"b")
+    await s.give_up(["one", "two"])
+    await asyncio.sleep(5)
+    kept = await s.current(1)
+    assert kept.state == TraceState.DEAD_LETTERING
+    assert [note.partition(" its")[0] for note in kept.notes] == ["The queue keeps"]
+    assert (await s.admin.get_statistics()).totals.dead_letter_records == 2
+
+    await s.admin.redrive("jobs", kept_by="q", reason="two")
+    await asyncio.sleep(5)
+    trace = await s.trace(1)
+    assert states(trace) == [(1, TraceState.REDRIVEN), (2, TraceState.WAITING)]
+    first = trace.subscriptions[0].deliveries[0]
+    assert (first.dead_letter.reason, first.HasField("removal_cause")) == ("two", False)
+    copy = await s.admin.trace("jobs", 0, 2)
+    assert positions(copy.originals) == [("default/jobs", 0, 1)]
+    assert "release" not in str(copy)
+
+    await s.admin.redrive("jobs", kept_by="q", destination=("dead", "other"))
+    await asyncio.sleep(5)
+    assert "Its copy is in another queue" in str(await s.trace(0))
+    assert positions((await s.admin.trace("dead", 0, 0)).originals) == [("default/jobs", 0, 0)]
+
+
+@pytest.mark.longer
 @shop
 async def test_a_record_is_followed_through_failures_a_dead_letter_and_a_redrive(s):
     await s.queue(failed_attempts_max=2, retry_delay_ms=5_000)

@@ -219,11 +219,23 @@ groups:
         annotations:
           summary: "More than a tenth of what consumers get fails. `quorumq lag` shows where it waits to be tried again."
       - alert: QuorumqDeadLetters
-        # Here and in QuorumqRecordsExpire, the alternatives are for nodes of earlier releases.
-        expr: round(sum by (job) ((increase(quorumq_plain_dead_letters_total[1h]) + increase(quorumq_routed_dead_letters_total[1h])) or increase(quorumq_plain_dead_letters_total[1h]) or increase(quorumq_dead_letters_total[1h]))) > 0
+        # While queues give up records, it names each topic that has gained dead letters. It has no
+        # topic if there is none. Here and in QuorumqRecordsExpire, the alternative counters are for
+        # nodes of earlier releases.
+        expr: |
+          (
+            sum by (job, topic) (
+              max by (job, topic, subscription) (quorumq_problem{kind=~"dead_letters|dead_letters_wait|no_dead_letter_target"}) > 0
+              unless max by (job, topic, subscription) (quorumq_problem{kind=~"dead_letters|dead_letters_wait|no_dead_letter_target"})
+                <= max by (job, topic, subscription) (quorumq_problem{kind=~"dead_letters|dead_letters_wait|no_dead_letter_target"} offset 1h)
+            )
+            and on (job) round(sum by (job) ((increase(quorumq_plain_dead_letters_total[1h]) + increase(quorumq_routed_dead_letters_total[1h])) or increase(quorumq_plain_dead_letters_total[1h]) or increase(quorumq_dead_letters_total[1h]))) > 0
+          )
+          or on (job) round(sum by (job) ((increase(quorumq_plain_dead_letters_total[1h]) + increase(quorumq_routed_dead_letters_total[1h])) or increase(quorumq_plain_dead_letters_total[1h]) or increase(quorumq_dead_letters_total[1h]))) > 0
+        for: 2m
         labels: {severity: ticket}
         annotations:
-          summary: "Queues gave up {{ $value | humanize }} records within an hour: `quorumq dlq list` shows why, `quorumq dlq redrive` gives them back. A queue without a dead-letter topic has discarded them."
+          summary: "{{ if $labels.topic }}{{ $labels.topic }} has gained dead letters within an hour, and holds {{ $value | humanize }}. `quorumq dlq list {{ $labels.topic }}` shows why they failed, and `quorumq dlq redrive` retries them.{{ else }}Queues gave up {{ $value | humanize }} records within an hour, and no topic has gained dead letters. `quorumq lag` shows the queues.{{ end }}"
       - alert: QuorumqDeadLettersLost
         expr: round(sum by (job) (increase(quorumq_lost_dead_letters_total[1h]))) > 0
         labels: {severity: ticket}

@@ -129,7 +129,7 @@ def _index_by_dead_letter(notes: own.RedriveNotes, request: own.LinkRequest) -> 
     """Returns the copy's position in its batch, for a request that names the dead letter."""
     if notes.dead_letter_topic_id not in (request.topic_id, request.former_topic_id):
         return None
-    if notes.dead_letter_partition != request.partition:
+    if not notes.dead_letter_topic or notes.dead_letter_partition != request.partition:
         return None
     for index, offset in enumerate(notes.dead_letter_offsets):
         if offset == request.offset:

@@ -23,7 +23,8 @@ from node.delivery.queue.coverage import is_excluded, precedes_start
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.redis_groups import views as named
 from node.log.redis_streams.index import shown_id
-from node.partition.accounts.account import Account
+from node.partition.accounts.account import Account, Cause
+from node.partition.accounts.balance import NO_TARGET
 from node.partition.queues.lease_deadlines import deadline_of
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import DeadLetters, History, Lease, Prepared, Row, Waiting, within
@@ -49,7 +50,9 @@ _CONSUMED = (
     "The topic deletes records soon after they are settled, so this is normal after an ack, and"
     " also after a record has expired or was dead-lettered."
 )
-_NO_ORIGINAL = "The original is not known: an earlier release redrove it, or its topic was deleted."
+_STAYS = "The queue keeps its dead letters until they can move on, or are redriven or purged: {}."
+_NO_ORIGINAL = "The original is not known: it was no dead letter, or an earlier release redrove it."
+_TOPIC_DELETED = "The topic that this dead letter came from was deleted."
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,19 +172,25 @@ class Inspection:
             return
         origin = response.origin
         topic = self._catalog.topic(self.local.topic)
+        details = None
+        if notes.source_offsets and topic is not None:
+            details = notes.details[notes.details_indexes[index_in_batch]]
+            if details.topic != topic.name and not provenance.is_from(details, topic):
+                self._add_move(response, details, notes.source_offsets[index_in_batch])
+                return
         origin.kind = pb.ORIGIN_KIND_REDRIVE
         origin.partition = self.local.partition
         origin.topic = topic.name if topic else ""
         machine = self.local.store.machine
         rows = self._catalog.queues_of(self.local.topic)
         origin.subscription = next((r.name for r in rows if id_in(machine, r) == addressee), "")
-        if notes.source_offsets and topic is not None:
-            details = notes.details[notes.details_indexes[index_in_batch]]
-            if provenance.is_from(details, topic):
-                origin.partition = details.partition
-                origin.offset = notes.source_offsets[index_in_batch]
-                return
-        response.notes.append(_NO_ORIGINAL)
+        if details is None or topic is None:
+            response.notes.append(_NO_ORIGINAL)
+        elif provenance.is_from(details, topic):
+            origin.partition = details.partition
+            origin.offset = notes.source_offsets[index_in_batch]
+        else:
+            response.notes.append(_TOPIC_DELETED)
 
     def _add_move(
         self, response: own.InspectResponse, source: own.LetterDetails, offset: int
@@ -207,7 +216,7 @@ class Inspection:
         if topic is not None and provenance.is_from(details, topic):
             origin.offset = offset
         else:
-            response.notes.append("The topic that this dead letter came from was deleted.")
+            response.notes.append(_TOPIC_DELETED)
 
     async def _inspect(
         self, inspected: own.Inspected, row: Subscription, stored: _Stored | None
@@ -237,13 +246,13 @@ class Inspection:
                 delivery.removal_cause = REMOVAL_CAUSE_CANCELLATION
                 delivery.notes.append("It was cancelled before it was ever delivered.")
         elif queue.letters_among(self.offset, 1) and queue.settled.holds_all(self.offset, 1):
-            await self._inspect_unsettled(delivery, row, queue, stored)  # The queue keeps it.
+            await self._inspect_unsettled(inspected, row, queue, stored)  # The queue keeps it.
         elif queue.settled.holds_all(self.offset, 1):
             self._inspect_settled(inspected, row, queue, stored)
         elif self.local.store.machine.mqtt.holds(queue, self.offset):
             self._inspect_sent(delivery, queue)
         elif not _inspect_pending(delivery, queue, self.offset, self.now_ms):
-            await self._inspect_unsettled(delivery, row, queue, stored)
+            await self._inspect_unsettled(inspected, row, queue, stored)
 
     def _inspect_sent(self, delivery: pb.DeliveryTrace, queue: Queue) -> None:
         delivery.state = pb.TRACE_STATE_LEASED
@@ -336,7 +345,9 @@ class Inspection:
         removed = explain_removal(delivery, account)
         is_known = removed is not None or is_covered(account, self.offset)
         if queue is not None and queue.given_up_records:
-            is_letter = removed is not None and removed.is_dead_letter
+            is_letter = removed is not None and (
+                removed.is_dead_letter or removed.cause is Cause.REDRIVE
+            )
             inspected.may_be_given_up = is_letter or not is_known or queue.seeks > 0
         if account is not None and is_known and removed is None:
             ends = ["acknowledged"]
@@ -348,8 +359,9 @@ class Inspection:
         return is_known
 
     async def _inspect_unsettled(
-        self, delivery: pb.DeliveryTrace, subscription: Subscription, queue: Queue, stored: _Stored
+        self, inspected: own.Inspected, subscription: Subscription, queue: Queue, stored: _Stored
     ) -> None:
+        delivery = inspected.delivery
         settings = settings_with_policies(self._catalog, subscription)
         sessions = dict(queue.sessions)
         row_id, row = await _find_row(queue, self.offset)
@@ -374,6 +386,11 @@ class Inspection:
             delivery.state = pb.TRACE_STATE_DEAD_LETTERING
             delivery.dead_letter.reason = shown_reason(row.reason)
             delivery.dead_letter.at_ms = row.given_up_at_ms
+            is_kept = not row.first_number
+            if is_kept or row.first_number < queue.dead_letters.waiting_below:
+                inspected.is_staying_letter = True
+                reason = queue.dead_letters.wait_reason if queue.dead_letters else ""
+                delivery.notes.append(_STAYS.format(reason or NO_TARGET))
         elif self.offset >= machine.stable_offset:
             delivery.state = pb.TRACE_STATE_WAITING
             delivery.waits.extend(transaction_waits(machine, self.offset))

@@ -27,12 +27,15 @@ from node.store.metadata.topics.model import Subscription, SubscriptionKind, Top
 from node.store.metadata.topics.subscription_settings import queue_settings
 from node.v1 import monitoring_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
+from quorumq.v1.queues_pb2 import REMOVAL_CAUSE_REDRIVE
 
 SUBSCRIPTIONS_MAX = 50
 REDRIVES_MAX = 10
 LINK_PARTITIONS_MAX = 16  # that are searched for a routed dead letter, or for a copy
 # A dead letter is dated by another leader, whose clock may be behind that of the record's.
 _CLOCK_MARGIN_MS = 60_000
+_IS_ROUTED = "It is on its way through the queue's dead-letter exchange."
+_HAS_NO_TARGET = "The queue has no dead-letter target."
 _MAY_BE_GIVEN_UP = (
     "It may have been dead-lettered. No dead letter was found, but one can be deleted once the"
     " dead-letter queue has acknowledged it."
@@ -145,7 +148,7 @@ class Tracer:
             if row.kind is SubscriptionKind.STREAM:
                 await self._name_owner(topic, row, delivery)
             elif delivery.state == pb.TRACE_STATE_DEAD_LETTERING:
-                self._explain_transit(row, partition, delivery)
+                self._explain_transit(row, partition, inspected)
             elif inspected.may_be_given_up:
                 position = await self._find_links(trace, topic, partition, row, inspected)
             if (unknown := delivery.failed_attempts - len(delivery.attempts)) > 0:
@@ -184,7 +187,8 @@ class Tracer:
         request = _link_request(self._catalog, topic, partition, row, delivery)
         # A copy is stored before its dead letter leaves, so this order cannot miss both.
         letter = own.LinkResponse()
-        if link not in self._known_copies:
+        was_taken = delivery.removal_cause == REMOVAL_CAUSE_REDRIVE  # It has reached no target.
+        if link not in self._known_copies and not was_taken:
             letter = await self._find_letter(row, request, self._known_letters.get(link), caveats)
         copy = own.LinkResponse()
         if letter.has_departed or not letter.HasField("details"):
@@ -333,18 +337,17 @@ class Tracer:
         trace.notes.extend(dict.fromkeys(caveats))
         trace.is_partial |= bool(caveats)
 
-    def _explain_transit(
-        self, row: Subscription, partition: int, delivery: pb.DeliveryTrace
-    ) -> None:
+    def _explain_transit(self, row: Subscription, partition: int, inspected: own.Inspected) -> None:
         """Adds why a record that was given up has not reached its dead-letter target yet."""
+        delivery = inspected.delivery
         name = _dead_letter_topic(row)
         delivery.dead_letter.topic = name
         target = self._catalog.topic_by_name(name)
         rules = settings_with_policies(self._catalog, row).rules
-        if rules is not None and rules.dead_letter_exchange is not None:
-            delivery.notes.append("It is on its way through the queue's dead-letter exchange.")
-        elif not name:
-            delivery.notes.append("The queue has no dead-letter topic and will drop it.")
+        is_routed = rules is not None and rules.dead_letter_exchange is not None
+        if is_routed or not name:
+            if not inspected.is_staying_letter:
+                delivery.notes.append(_IS_ROUTED if is_routed else _HAS_NO_TARGET)
         elif target is None or self._router.lacks_leader(
             target, partition % target.initial_partitions
         ):
@@ -402,6 +405,9 @@ def _explain_missing_link(
     delivery = inspected.delivery
     if letter.has_departed:
         delivery.notes.append("The dead letter was purged or redriven; no copy was found.")
+    elif delivery.removal_cause == REMOVAL_CAUSE_REDRIVE:
+        if not caveats:
+            delivery.notes.append("Its copy is in another queue, or is no longer stored.")
     elif delivery.HasField("removal_cause") and not inspected.was_moved:
         delivery.state = pb.TRACE_STATE_DEAD_LETTERED
         if not caveats:
@@ -427,7 +433,10 @@ def _add_dead_letter(delivery: pb.DeliveryTrace, link: own.LinkResponse) -> None
     delivery.failed_attempts = link.details.failed_attempts
     delivery.attempts.extend(link.details.attempts)
     letter = delivery.dead_letter
-    letter.topic = link.dead_letter_topic
     letter.reason = link.details.reason
     letter.at_ms = link.details.at_ms
-    letter.position.CopyFrom(link.dead_letter)
+    if link.dead_letter_topic:
+        letter.topic = link.dead_letter_topic
+        letter.position.CopyFrom(link.dead_letter)
+    else:  # The queue has kept it until the redrive.
+        delivery.ClearField("removal_cause")

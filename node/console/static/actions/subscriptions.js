@@ -23,7 +23,7 @@ const QUEUE_FIELDS = [
     name: "dead_letter_topic",
     label: "Dead-letter topic",
     placeholder: "None",
-    help: "Without one, records that fail for good are dropped.",
+    help: "Without one, the queue keeps the records that fail for good.",
   },
   {
     name: "failed_attempts_max",

@@ -26,11 +26,7 @@ const STATES = {
   TRACE_STATE_UNSPECIFIED: ["neutral", "Unknown", ""],
   TRACE_STATE_WAITING: ["warning", "Waiting", ""],
   TRACE_STATE_LEASED: ["info", "Leased", ""],
-  TRACE_STATE_DEAD_LETTERING: [
-    "critical",
-    "Given up",
-    "It is on its way to the dead-letter topic.",
-  ],
+  TRACE_STATE_DEAD_LETTERING: ["critical", "Given up", "It is still in its queue."],
   TRACE_STATE_DEAD_LETTERED: ["critical", "Dead-lettered", ""],
   TRACE_STATE_REDRIVEN: ["info", "Redriven", ""],
   TRACE_STATE_SETTLED: ["good", "Settled", "The queue has finished with it."],
@@ -51,6 +47,7 @@ const STATES = {
  * @returns {[Tone, string, string]} */
 function stateOf(delivery) {
   const { state = "TRACE_STATE_UNSPECIFIED", removal_cause: cause } = delivery ?? {};
+  if (cause === "REMOVAL_CAUSE_REDRIVE") return ["info", "Redriven or moved", ""];
   if (cause && state !== "TRACE_STATE_DEAD_LETTERED") {
     return ["warning", `Removed: ${causeLabel(cause)}`, ""];
   }
