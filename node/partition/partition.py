@@ -258,7 +258,9 @@ class Partition:
             end = min(end, self.compacted.skip_back(self.next_offset - 1))
         bits &= range_bits(0, max(0, min(bits.bit_length(), end - base)))
         for queue in self.queues:
-            bits ^= queue.needed(base, bits) if spares_unsettled else queue.letters_among(base, bits)
+            bits ^= (
+                queue.needed(base, bits) if spares_unsettled else queue.letters_among(base, bits)
+            )
         letters = self.redrives.departing
         if letters and self.redrives.needs(base, base + bits.bit_length()):
             shift = letters.base_offset - base

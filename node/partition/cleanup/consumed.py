@@ -196,7 +196,9 @@ def _dead_letters(machine: PartitionMachine) -> dict[int, int]:
     return bits_by_block
 
 
-def _whole_batches(machine: PartitionMachine, batch_at: FindBatch, first: int, end: int) -> Hole | None:
+def _whole_batches(
+    machine: PartitionMachine, batch_at: FindBatch, first: int, end: int
+) -> Hole | None:
     """Returns the batches that lie entirely within first <= offset < end."""
     first_batch = batch_at(first)
     last_batch = batch_at(end - 1)

@@ -141,7 +141,9 @@ class DelayedBatches:
     def _rescan(self, scan: ScanBatches, first: int, end: int) -> None:
         """Rebuilds one block. That moves it behind the others, so rescans take turns."""
         # Read first: a damaged row must not leave the block's records unprotected.
-        batches = list(takewhile(lambda batch: batch.base_offset < end, scan(first, self._cutoff_ms)))
+        batches = list(
+            takewhile(lambda batch: batch.base_offset < end, scan(first, self._cutoff_ms))
+        )
         del self._blocks[first // BLOCK_OFFSETS]
         for batch in batches:
             self._check(batch, max(first, batch.base_offset), min(end, batch.next_offset))
@@ -256,7 +258,11 @@ class DueTrims:
         return Expiry(max(first_offset, machine.first_offset), removable, removes_singly)
 
     def _scan_aged(
-        self, machine: PartitionMachine, batch_at: FindBatch, cutoff_ms: int, kept_for: Sequence[str]
+        self,
+        machine: PartitionMachine,
+        batch_at: FindBatch,
+        cutoff_ms: int,
+        kept_for: Sequence[str],
     ) -> int:
         """Checks more of the batches that are too old by append time for delayed records.
 

@@ -158,7 +158,11 @@ def test_batches_go_that_all_subscriptions_are_done_with_and_no_others(seed: int
 def test_a_dead_letter_that_can_not_leave_keeps_its_batch_alone(seed: int) -> None:
     """Its topic is missing, and all records here are too old."""
     random = Random(seed)
-    partition, due, now = Partition(random), DueTrims(lambda _offset, _cutoff_ms: iter(())), Stamp(1, 1_000)
+    partition, due, now = (
+        Partition(random),
+        DueTrims(lambda _offset, _cutoff_ms: iter(())),
+        Stamp(1, 1_000),
+    )
     machine, number = partition.machine, partition.machine.queues.get("one").number  # type: ignore[union-attr]
     letters = random.sample(range(machine.next_offset), 3)
     for offset in letters:
