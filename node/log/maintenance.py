@@ -16,6 +16,7 @@ import logging
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass
+from functools import partial
 from itertools import filterfalse
 from math import ceil, inf
 
@@ -27,7 +28,9 @@ from node.log.queue_opening import due_opening
 from node.partition.commands import Command, MirroredStamp, Promote
 from node.partition.mirrors.table import Role
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.objects.group_holds import group_holds
 from node.store.metadata.policies.topics import maintained_settings
+from node.store.metadata.topics.model import Subscription
 from node.store.metadata.topics.topic_settings import TopicSettings
 from node.store.replica import codec
 from node.store.replica.due_commands import (
@@ -70,11 +73,12 @@ class _Findings:
     slowest_stream: str = ""  # the subscription that held back the last trim
     has_proposed: bool = False
     has_more_compactions: bool = False
+    released_at_ms: float = inf  # the wall time at which a Kafka group may cease to hold records
     next_offset: int = 0  # of the partition in the last round
     growing_rounds: int = 0  # in a row, in which that offset had advanced
     quiet_state: tuple[int, ...] = ()  # the result of `_state` at the last check
     quiet_until: float = 0.0  # Before this loop time, nothing becomes due in that state.
-    aged_at_ms: float = inf  # the wall time at which the oldest record exceeds the age limit
+    trim_at_ms: float = inf  # the wall time at which records become removable in that state
 
 
 @dataclass(eq=False, repr=False)
@@ -181,6 +185,7 @@ class LeaderMaintenance:
         has_records = machine.first_offset < machine.next_offset or is_trim_partial(store)
         may_trim = has_records and (has_retention or machine.redrives.is_used)
         is_trimmed = not may_trim
+        self._findings[local.group_id].released_at_ms = inf
         if may_trim and not (may_skip_trim and _is_small_queue(local, settings)):
             is_trimmed = self._trim(local, settings)
         self._propose(local, due_expiry(store, self._is_nameless))
@@ -194,7 +199,8 @@ class LeaderMaintenance:
         findings = self._findings[local.group_id]
         is_done = findings.empty_drop_scans >= _DROP_SCANS and not findings.has_proposed
         quiet_ms = time_to_expiry_ms(local.store) if is_done and is_trimmed else 0
-        findings.aged_at_ms = _aged_at_ms(local, settings) if quiet_ms and may_trim else inf
+        aged_at_ms = _aged_at_ms(local, settings) if quiet_ms and may_trim else inf
+        findings.trim_at_ms = min(aged_at_ms, findings.released_at_ms)
         findings.quiet_state = self._state(local)
         findings.has_proposed = False
         findings.has_more_compactions = may_trim and has_more_compactions(local.store)
@@ -219,18 +225,20 @@ class LeaderMaintenance:
             return 0
         if is_trim_partial(local.store) or local.store.clock.is_correcting:
             return 0
+        release_ms = max(0, findings.released_at_ms - local.store.confirmed_ms())
         if not settings.retention_ms:
-            return inf
+            return release_ms
         remaining_ms = time_to_retention_ms(local.store, settings.retention_ms)
-        # Something holds back an overdue batch, so the pauses grow with its age.
-        return remaining_ms if remaining_ms > 0 else max(-remaining_ms, _HELD_BACK_MS_MIN)
+        if remaining_ms <= 0:  # Something holds back an overdue batch. Pauses grow with its age.
+            remaining_ms = max(-remaining_ms, _HELD_BACK_MS_MIN)
+        return min(remaining_ms, release_ms)
 
     def _is_quiet(self, local: LocalReplica, now: float) -> bool:
         """Returns whether nothing can have become due since the partition's last check."""
         findings = self._findings.get(local.group_id)
         if findings is None or now >= findings.quiet_until:
             return False
-        if findings.aged_at_ms < inf and local.store.confirmed_ms() >= findings.aged_at_ms:
+        if findings.trim_at_ms < inf and local.store.confirmed_ms() >= findings.trim_at_ms:
             return False
         return findings.quiet_state == self._state(local)
 
@@ -289,15 +297,34 @@ class LeaderMaintenance:
         A stream that still needs the first record stands for all, because none can be trimmed."""
         machine = local.store.machine
         findings = self._findings[local.group_id]
+        released = self._released_groups(local)
         slowest = findings.slowest_stream
-        is_known = slowest and not self._is_deleted(slowest)
+        is_known = slowest and not self._is_deleted(slowest) and slowest not in released
         if is_known and machine.done_below(slowest) <= machine.first_offset:
             return (slowest,)
         streams = list(filterfalse(self._is_deleted, machine.positions.ids()))
         findings.slowest_stream = min(streams, key=machine.done_below, default="")
         queues = filterfalse(self._is_deleted, (queue.subscription_id for queue in machine.queues))
         listed = (row.subscription_id for row in self.catalog.consuming_subscriptions(local.topic))
-        return tuple(dict.fromkeys((*listed, *streams, *queues)))
+        return [one for one in dict.fromkeys((*listed, *streams, *queues)) if one not in released]
+
+    def _released_groups(self, local: LocalReplica) -> set[str]:
+        """Returns the subscriptions of the Kafka groups that no longer hold a queue's messages, and
+        notes when the next one may cease to."""
+        if (topic := self.catalog.topic(local.topic)) is None:
+            return set()
+        machine = local.store.machine
+        now_ms = local.store.confirmed_ms()
+        holds = group_holds(self.catalog, topic, now_ms, partial(_committed_at_ms, local))
+        self._findings[local.group_id].released_at_ms = min(
+            (
+                until_ms
+                for one, until_ms in holds.items()
+                if until_ms > now_ms and machine.done_below(one) < machine.stable_offset
+            ),
+            default=inf,
+        )
+        return {one for one, until_ms in holds.items() if until_ms <= now_ms}
 
     def _propose(self, local: LocalReplica, command: Command | None) -> None:
         """Proposes without waiting. If the command is lost, it is due again at the next check."""
@@ -320,6 +347,17 @@ def _aged_at_ms(local: LocalReplica, settings: TopicSettings) -> float:
         return local.store.confirmed_ms() + time_to_retention_ms(local.store, settings.retention_ms)
     except CorruptRow:
         return 0  # The next trim starts the repair.
+
+
+def _committed_at_ms(local: LocalReplica, row: Subscription) -> int:
+    """Returns the wall time of a stream's last commit, or the present one while it is in use."""
+    positions = local.store.machine.positions
+    now = local.store.stamp()
+    if row.subscription_id in positions.owners or positions.is_staged(row.subscription_id):
+        return now.wall_time_ms
+    if (committed := positions.get(row.subscription_id)) is None:
+        return 0
+    return now.wall_time_ms - (now.log_time_ms - committed.log_time_ms)
 
 
 def _is_small_queue(local: LocalReplica, settings: TopicSettings) -> bool:

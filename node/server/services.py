@@ -471,7 +471,9 @@ class Services:
             sns=SnsOptions(self._options.sns_arn_prefix, self._cluster.platform.clock.wall_ms),
         )
         self._live = LiveFanOut(cluster, self._routing.work, counters, tasks)
-        declarations = QueueDeclarations(self._objects, admin.topics, admin.subscriptions)
+        declarations = QueueDeclarations(
+            self._objects, admin.topics, admin.subscriptions, self._wall_ms
+        )
         views = QueueViews(router, dispatchers, declarations, self._events, tasks)
         tasks.start(dispatchers.run(on_abandoned=views.delete_abandoned), name="dispatchers")
         sources, unbound = self._consuming.sources, self._routing.topology.delete_queue

@@ -17,7 +17,6 @@ from node.base.rpc.errors import RequestRefused, ignoring, of_reply
 from node.delivery.kafka_groups.model import NO_OFFSET, GroupError, GroupRefused, GroupType
 from node.partition.accounts.account import Cause
 from node.partition.commands import (
-    DAY_MS,
     CommandRefused,
     CommitPositions,
     GroupMark,
@@ -29,6 +28,7 @@ from node.partition.commands import (
 from node.partition.commands.positions import NO_LEADER_EPOCH
 from node.partition.machine import PartitionMachine
 from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.objects.group_holds import OFFSET_RETENTION_MS
 from node.store.metadata.partition_router import PartitionRouter, propose
 from node.store.metadata.protection import Protection, subscription_protection
 from node.store.metadata.read_only import stored_id
@@ -44,7 +44,6 @@ from quorumq.v1.messaging_pb2 import StartPosition
 
 logger = logging.getLogger(__name__)
 
-OFFSET_RETENTION_MS = 7 * DAY_MS
 GROUP_SETTINGS = subscription_settings.stored(
     admin.SubscriptionConfig(
         kind=admin.SUBSCRIPTION_KIND_STREAM, idle_expiry_ms=OFFSET_RETENTION_MS

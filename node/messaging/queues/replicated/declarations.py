@@ -31,6 +31,7 @@ from node.store.metadata.first_subscription import with_default_start
 from node.store.metadata.holding_queues import HOLDING_ATTRIBUTE
 from node.store.metadata.objects import commands as o
 from node.store.metadata.objects.access import CatalogObjects, not_known
+from node.store.metadata.objects.group_holds import needed_subscriptions
 from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
 from node.store.metadata.partition_router import full_name
 from node.store.metadata.policies.matching import ResourceKind, Subject
@@ -74,13 +75,18 @@ class QueueDeclarations:
     """
 
     def __init__(
-        self, objects: CatalogObjects, topics: AdminTopics, subscriptions: AdminSubscriptions
+        self,
+        objects: CatalogObjects,
+        topics: AdminTopics,
+        subscriptions: AdminSubscriptions,
+        wall_ms: Callable[[], int],
     ) -> None:
         self.directory = QueueDirectory(objects.catalog)
         self._objects = objects
         self._catalog = objects.catalog
         self._topics = topics
         self._subscriptions = subscriptions
+        self._wall_ms = wall_ms
 
     async def find(self, key: str, call: Call, *, fresh: bool) -> NamedQueue | None:
         """Returns an open queue. Unless `fresh` is set, this node's catalog may answer alone."""
@@ -224,7 +230,7 @@ class QueueDeclarations:
         """The stream subscriptions of a stream queue are its readers, and end with it."""
         if queue.is_stream:
             return bool(self._catalog.queues_of(topic.number))
-        return len(self._catalog.subscriptions_of(topic.number)) > 1
+        return len(needed_subscriptions(self._catalog, topic, self._wall_ms())) > 1
 
     async def _remove_most_filters(self, queue: NamedQueue, call: Call) -> None:
         """Removes MQTT filters in portions, since thousands at once would stall every node."""
