@@ -1,7 +1,7 @@
 """Applies a changed TTL of a queue to the records that already wait for a consumer.
 
 A waiting row stores the earliest expiry of its records, where 0 means never. Bit n of its `bits`
-stands for the offset `base_offset + n`. When a policy changes the TTL, the leader *reviews* each
+stands for the offset `base_offset + n`. When the TTL changes, the leader *reviews* each
 row. If a record may now expire earlier, it plans a Sorting, a command that moves the records to a
 row with that time. A new leader also merges the rows that differ only in their expiry.
 
@@ -12,7 +12,6 @@ update while it finds expired records, which must not be delivered. After that, 
 from __future__ import annotations
 
 from collections import OrderedDict
-from enum import Enum, auto
 from math import inf
 
 from node.delivery.queue.scheduling.batch_reader import BatchReader
@@ -29,13 +28,6 @@ _GROUPS_MAX = 256  # in one update
 _REVIEW_EVERY = 2  # updates, once the review finds no more expired records
 
 
-class _Scope(Enum):
-    """Specifies why a row is reviewed."""
-
-    UNCHANGED = auto()  # Only the TTL of a policy can shorten its expiry.
-    CHANGED = auto()  # Its expiry was computed before the TTL changed.
-
-
 class TtlReview:
     """Reviews the rows of one queue. It is true while it has work.
 
@@ -43,7 +35,7 @@ class TtlReview:
     next update, which makes the row pending again if the Sorting was not applied.
 
     The log does not say whether an earlier leader has finished its review. A new one therefore
-    reviews the rows that would outlive the TTL of a policy, and those that it could merge.
+    reviews the rows that would outlive the TTL, and those that it could merge.
     Reads raise CorruptRow or CorruptEntry.
     """
 
@@ -54,13 +46,12 @@ class TtlReview:
         self._merged_below = 0  # a row id
         self._rules = settings.rules
         self._ttl_ms = settings.message_ttl_ms
-        self._is_by_policy = "message_ttl_ms" in settings.by_policy
-        self._pending = OrderedDict(
-            (row_id, _Scope.UNCHANGED)
+        self._pending = OrderedDict.fromkeys(
+            row_id
             for row_id, row in queue.waiting.items()
-            if self._is_by_policy or row.history.expires_at_ms
+            if self._ttl_ms is not None or row.history.expires_at_ms
         )
-        self._planned: list[tuple[Sorting, _Scope]] = []  # in the review's latest update
+        self._planned: list[Sorting] = []  # in the review's latest update
         self._may_find_expired = True
         self._updates = 0  # of the queue, while the review had work
         self._inherited_below = queue.next_id  # Rows with lower ids are an earlier leader's.
@@ -71,36 +62,31 @@ class TtlReview:
         return bool(self._pending or self._planned)
 
     def configure(self, settings: QueueSettings) -> None:
-        """Begins a review of all rows if a policy has set, changed or removed the TTL."""
-        is_by_policy = "message_ttl_ms" in settings.by_policy
+        """Begins a review of all rows if the TTL has been set, changed or removed."""
         old, new = (rules.earlier_ttls if rules else () for rules in (self._rules, settings.rules))
-        has_changed = settings.message_ttl_ms != self._ttl_ms or old != new
-        if has_changed and (is_by_policy or self._is_by_policy):
-            self._pending = OrderedDict.fromkeys(self._queue.waiting, _Scope.CHANGED)
+        if settings.message_ttl_ms != self._ttl_ms or old != new:
+            self._pending = OrderedDict.fromkeys(self._queue.waiting)
             self._kept_rows = OpenRows(self._queue.waiting)  # These may have to move now.
             self._may_find_expired = True
             self._changed_at_offset = self._reader.store.machine.next_offset
         self._ttl_ms = settings.message_ttl_ms
         self._rules = settings.rules
-        self._is_by_policy = is_by_policy
 
     def track(self, row_id: int, row: Waiting, now_ms: int) -> None:
         """Notes a new row, whose records may have been leased or in an update when the TTL
         changed."""
         was_delivered = row.history.delivery_count > 0
         predates_change = row.base_offset < self._changed_at_offset
-        if was_delivered and predates_change and row.history.expires_at_ms:
-            self._pending[row_id] = _Scope.CHANGED
-            self._may_find_expired = True
-        elif self._is_by_policy and not _is_deferred(row) and self._outlives_ttl(row, now_ms):
-            self._pending.setdefault(row_id, _Scope.UNCHANGED)
+        may_be_outdated = was_delivered and predates_change and row.history.expires_at_ms
+        if may_be_outdated or (self._outlives_ttl(row, now_ms) and not _is_deferred(row)):
+            self._pending[row_id] = None
             self._may_find_expired = True
 
     def is_unexpired(self, row: Waiting, now_ms: int) -> bool:
         """Returns whether no record of a returning row has expired, even if the TTL has changed."""
         expires_at_ms = row.history.expires_at_ms
         if not expires_at_ms:
-            return not self._is_by_policy
+            return self._ttl_ms is None
         return expires_at_ms > now_ms and row.base_offset >= self._changed_at_offset
 
     def claim_update(self) -> bool:
@@ -124,33 +110,32 @@ class TtlReview:
                 raise
         if any(0 < group.expires_at_ms <= now_ms for group in groups):
             self._may_find_expired = True
-        return [sorting for sorting, _ in self._planned]
+        return list(self._planned)
 
     def _retry_unapplied(self) -> None:
         """Makes the rows pending again that a failed update has left as they were."""
-        for sorting, scope in self._planned:
+        for sorting in self._planned:
             row = self._queue.waiting.get(sorting.source)
             if row is not None and any(row.bits & group.bits for group in sorting.groups):
-                self._pending[sorting.source] = scope
+                self._pending[sorting.source] = None
         self._planned = []
 
     def _review_next(self) -> tuple[RecordGroup, ...]:
         """Reviews the first pending row. Returns the groups that leave it."""
-        row_id, scope = next(iter(self._pending.items()))
+        row_id = next(iter(self._pending))
         row = self._queue.waiting.get(row_id)
-        groups = () if row is None else self._move_whole(row_id, row, scope)
+        groups = () if row is None else self._move_whole(row_id, row)
         del self._pending[row_id]
         return groups
 
-    def _move_whole(self, row_id: int, row: Waiting, scope: _Scope) -> tuple[RecordGroup, ...]:
+    def _move_whole(self, row_id: int, row: Waiting) -> tuple[RecordGroup, ...]:
         """Plans to move all records of the row, if they may expire earlier or can join another."""
         if _is_deferred(row):
             return ()
         history = row.history
         at_ms = history.expires_at_ms
-        if self._is_by_policy or scope is _Scope.CHANGED:
-            by_queue_ms = self._earliest_by_queue_ms(row)
-            at_ms = by_queue_ms if _is_earlier(by_queue_ms, at_ms) else at_ms
+        by_queue_ms = self._earliest_by_queue_ms(row)
+        at_ms = by_queue_ms if _is_earlier(by_queue_ms, at_ms) else at_ms
         joins = 0
         if at_ms == history.expires_at_ms:
             joins = self._row_to_join(row_id, row)
@@ -159,7 +144,7 @@ class TtlReview:
         group = RecordGroup(row.bits, history.priority, expires_at_ms=at_ms, tenant=history.tenant)
         group.joins = joins
         sorting = Sorting(row.base_offset, row.bits.bit_length(), (group,), source=row_id)
-        self._planned.append((sorting, scope))
+        self._planned.append(sorting)
         return sorting.groups
 
     def _earliest_by_queue_ms(self, row: Waiting) -> int:
