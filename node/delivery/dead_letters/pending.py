@@ -10,7 +10,7 @@ from __future__ import annotations
 from node.delivery.dead_letters.targets import named_subscriptions
 from node.partition.imports import RESTORED_QUEUE_NUMBER_MIN
 from node.partition.machine import PartitionMachine
-from node.partition.offset_bits import range_bits
+from node.partition.offset_bits import BLOCK_OFFSETS, by_block, range_bits
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import within
 from node.store.metadata.catalog import TopicCatalog
@@ -95,17 +95,15 @@ class PendingLetters:
 
 
 def departed_records(machine: PartitionMachine, end: int) -> int:
-    """Counts the records below `end` that were redriven or purged, and are not trimmed yet."""
+    """Counts the records below `end` that were redriven or purged, and are still stored."""
     if not machine.redrives.is_used:
         return 0
-    departed = machine.redrives.departed
-    # A hole is a range of offsets whose records are no longer stored.
-    in_holes = sum(
-        departed.count(hole.first_offset, hole.next_offset)
-        for hole in machine.holes
-        if hole.next_offset <= end
-    )
-    return departed.count(machine.first_offset, end) - in_holes
+    count = 0
+    for number, bits in by_block(machine.first_offset, end):
+        if departed := bits & machine.redrives.departed.block(number):
+            stored = machine.stored_bits(number * BLOCK_OFFSETS, BLOCK_OFFSETS)
+            count += (departed & stored).bit_count()
+    return count
 
 
 def _deciding_subscriptions(catalog: TopicCatalog, topic: Topic) -> list[Subscription]:
