@@ -72,6 +72,7 @@ from node.api.topics.log_writing import LogWritingApi
 from node.api.topics.publishing import PublishApi
 from node.api.topics.share_groups import ShareGroupApi
 from node.api.transactions.calls import TransactionApi
+from node.api.transactions.missing_queues import MissingQueues
 from node.api.virtual_hosts import VirtualHostApi
 from node.base.config import default_of
 from node.base.counters import NodeCounters
@@ -638,9 +639,7 @@ class Services:
         admin = AdminApi(self._admin, admission, connections, self._barrier)
         disk = DiskAdmission(router, self._disk)
         routing = RoutingApi(self._routing, queues, admission, usage, disk)
-        transactions = TransactionApi(
-            self._transactions, routing, self._consuming, admission, usage
-        )
+        transactions = self._new_transaction_api(routing)
         security_api = SecurityApi(self._new_security_admin(access, usage), admission)
         schedules = self._new_schedule_api()
         mqtt_admin = self._new_mqtt_admin_api(mappings)
@@ -779,6 +778,12 @@ class Services:
         admin = self._admin
         return MappingService(
             self._router, self._objects, admin.topics, admin.subscriptions, self._barrier
+        )
+
+    def _new_transaction_api(self, routing: RoutingApi) -> TransactionApi:
+        missing = MissingQueues(self._router.catalog, self._admin.partitions)
+        return TransactionApi(
+            self._transactions, routing, self._consuming, self._admission, self._usage, missing
         )
 
     def _new_mqtt_admin_api(self, mappings: MappingService) -> MqttAdminApi:

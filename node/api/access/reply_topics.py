@@ -235,6 +235,15 @@ def may_name_reply(record: bytes) -> bool:
     return any(any(_hidden_addresses(data)) for data in columns.protocol_data)
 
 
+def reply_names(record: bytes) -> set[str]:
+    """Returns the names that a responder may read in the reply address of a serialized record."""
+    if not may_name_reply(record):
+        return set()
+    with suppress(RequestRefused):  # It has too many.
+        return {name for _, name in _readings(_reply_addresses(batch_of([record])))}
+    return set()
+
+
 def _denial(address: str, context: RequestContext) -> RequestRefused:
     who = context.principal.name
     return denied(f"{who} lacks the right 'consume' on {address[:200]}, named in reply-to")

@@ -14,8 +14,8 @@ from itertools import takewhile
 from operator import itemgetter
 from typing import Any, NamedTuple
 
-from node.delivery.push.source import Disposition, SettlingSource
-from quorumq.v1.messaging_pb2 import AckRequest
+from node.delivery.push.source import Disposition, Receipt, SettlingSource
+from quorumq.v1.messaging_pb2 import AckRequest, CommitRequest
 
 SETTLED_PER_TURN = 5_000
 
@@ -35,13 +35,20 @@ class Settlement[D: tuple[Any, ...]](NamedTuple):
 
 class TransactionInputs(NamedTuple):
     """Describes what a transaction consumes. Only replicated queues take part in its commit, so it
-    may be consuming without any `acks`."""
+    may have `consumed` messages without any `acks`."""
 
     acks: Sequence[AckRequest] = ()
-    is_consuming: bool = False
+    consumed: Sequence[tuple[SettlingSource, Sequence[Receipt]]] = ()
+    positions: Sequence[CommitRequest] = ()  # Only native transactions have them.
 
     def joined(self, other: TransactionInputs) -> TransactionInputs:
-        return TransactionInputs([*self.acks, *other.acks], self.is_consuming or other.is_consuming)
+        return TransactionInputs([*self.acks, *other.acks], [*self.consumed, *other.consumed])
+
+    def postpone(self) -> None:
+        """Keeps the inputs of a transaction that would fail again from blocking their queues."""
+        for _, receipts in self.consumed:
+            for receipt in receipts:
+                receipt.postpone()
 
 
 NO_INPUTS = TransactionInputs()
@@ -100,11 +107,10 @@ async def enlist[D: tuple[Any, ...]](
             groups.setdefault((consumer.source, disposition, reason), []).append(tagged)
     acks = []
     afterwards = []
-    is_consuming = False
+    consumed = []
     for (source, disposition, reason), taken in groups.items():
         # A lost lease has the effect of a requeue, which therefore cannot fail and is not enlisted.
         is_enlisted = disposition in (Disposition.ACKNOWLEDGE, Disposition.REJECT)
-        is_consuming |= is_enlisted
         for first in range(0, len(taken), SETTLED_PER_TURN):
             if first:
                 await asyncio.sleep(0)
@@ -112,6 +118,7 @@ async def enlist[D: tuple[Any, ...]](
             request = None
             if is_enlisted:
                 receipts = [receipt_of(delivery) for _, delivery in part]
+                consumed.append((source, receipts))
                 request = stack.enter_context(source.enlist(receipts, disposition))
             if request is not None:
                 if reason:
@@ -119,7 +126,7 @@ async def enlist[D: tuple[Any, ...]](
                 acks.append(request)
             outcome = disposition if request is None else Disposition.COMMITTED
             afterwards.append(Settlement(part, outcome, reason))
-    return TransactionInputs(acks, is_consuming), afterwards
+    return TransactionInputs(acks, consumed), afterwards
 
 
 def _set_dead_letter_reasons(request: AckRequest, reason: str) -> None:

@@ -33,7 +33,7 @@ from node.api.exchanges.calls import RoutingApi
 from node.api.exchanges.publishing import PATIENCE_S, ExchangePublisher, Route, RoutedMessage
 from node.api.queues.ledger import TransactionInputs
 from node.api.transactions.fenced import FencedTransactionApi, ProducerEpoch
-from node.api.transactions.missing_queues import require_queues
+from node.api.transactions.missing_queues import MissingQueues
 from node.base.background.timing import QUICK_RETRY_S
 from node.base.records.ingest import BYTES_LIMIT, NUMBER_MAX, check_size, is_costly
 from node.base.rpc.call import Deadline
@@ -55,7 +55,7 @@ from node.store.metadata.objects.schedule_sessions import CREATING_PREFIX
 from quorumq.v1 import transactions_pb2 as pb
 from quorumq.v1.messaging_pb2 import AckRequest
 
-__all__ = ["TIMEOUT_MS_MAX", "ProducerEpoch", "TransactionApi"]
+__all__ = ["TIMEOUT_MS_MAX", "ProducerEpoch", "TransactionApi", "would_fail_again"]
 
 
 STEP_ITEMS_MAX = 20_000
@@ -65,6 +65,16 @@ SESSION_BYTES_MAX = 64
 _Target = pb.DescribeTransactionRequest | pb.AbortTransactionRequest
 
 _CHECKED_AT_ONCE = 250  # A message with a reply address has to be parsed.
+_LASTING_REASONS = frozenset(
+    {
+        "BAD_REQUEST",
+        "BATCH_TOO_LARGE",
+        "MALFORMED_BATCH",
+        "PERMISSION_DENIED",
+        "RECORD_TOO_LARGE",
+        "TOPIC_NOT_FOUND",
+    }
+)
 
 
 @dataclass(eq=False, repr=False)
@@ -79,6 +89,7 @@ class TransactionApi:
     _consume: ConsumeService
     _admission: Admission
     _usage: NamespaceUsage
+    _missing: MissingQueues
 
     def __post_init__(self) -> None:
         self._inspector = self._service.inspector
@@ -106,13 +117,15 @@ class TransactionApi:
                     caller = named_caller(name.namespace, name.transactional_id, context)
             else:
                 caller = session_caller(request.session, context)
-            messages: list[RoutedMessage] = []
+            messages: Sequence[RoutedMessage] = ()
             if request.end != pb.TRANSACTION_END_ABORT:
                 _merge_acks(request)
                 await self._authorize(ticket, request)
+                routed: list[RoutedMessage] = []
                 for publish in request.publishes:
-                    messages += await self._routing.route(publish, context)
-                require_queues(messages)
+                    routed += await self._routing.route(publish, context)
+                inputs = TransactionInputs(request.acks, positions=request.positions)
+                messages = await self._missing.check(routed, inputs, context)
             with auditing_denial(self._admission, ticket):
                 steps = self._service.steps
                 deadline = Deadline.of(context)
@@ -143,14 +156,29 @@ class TransactionApi:
         A transaction that creates schedules needs a `session` from `new_creating_session`.
         Raises RequestRefused. Nothing has taken effect, unless its outcome is unknown.
         """
-        if inputs.is_consuming:
-            require_queues(messages, mandatory)
-        if not (inputs.is_consuming or session) and publisher.is_atomic(messages):
+        if not (inputs.consumed or session) and publisher.is_atomic(messages):
             publisher.require_rights(messages)
             (refused,) = await publisher.store(messages)
             if refused:
                 raise refused
             return
+        try:
+            if inputs.consumed:
+                messages = await self._missing.check(messages, inputs, context, mandatory)
+            await self._commit_routed(publisher, messages, inputs.acks, context, session)
+        except RequestRefused as refused:
+            if would_fail_again(refused):
+                inputs.postpone()
+            raise
+
+    async def _commit_routed(
+        self,
+        publisher: ExchangePublisher,
+        messages: Sequence[RoutedMessage],
+        acks: Sequence[AckRequest],
+        context: RequestContext,
+        session: str,
+    ) -> None:
         with AS_REFUSALS, await self._admission.admit("Transact", context) as ticket:
             for first in range(0, len(messages), _CHECKED_AT_ONCE):
                 if first:
@@ -158,7 +186,7 @@ class TransactionApi:
                 some = messages[first : first + _CHECKED_AT_ONCE]
                 publisher.require_rights(some)
                 publisher.check(some)
-            await self._commit(ticket, messages, (), inputs.acks, session)
+            await self._commit(ticket, messages, (), acks, session)
 
     def new_creating_session(self) -> str:
         """Returns a session for one transaction, whose outcome pending schedules can await."""
@@ -277,6 +305,14 @@ class TransactionApi:
         is_visible = partial(may_on_row, Action.DESCRIBE, context)
         deadline = Deadline.of(context)
         return await self._inspector.one(key, request.transaction_id, is_visible, deadline)
+
+
+def would_fail_again(refused: RequestRefused) -> bool:
+    """Returns whether a transaction has failed because of what it contains. After a failover or at
+    a full queue, its repetition can succeed, and the order of its inputs must be kept."""
+    if refused.is_temporary:
+        return False
+    return refused.reason in _LASTING_REASONS or refused.error.limit.name == "transaction_bytes"
 
 
 def _check_step(step: pb.TransactRequest) -> None:

@@ -24,6 +24,7 @@ class Action(NamedTuple):
     kind: ActionKind
     reason: str = ""  # of a rejection
     headers: bytes = b""  # a serialized Record with headers for the dead letter of a rejection
+    delay_ms: int = 0  # of a release; 0 leaves the delay to the queue
 
 
 ACTIONS = {

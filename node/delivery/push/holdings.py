@@ -23,7 +23,13 @@ from typing import Any, cast
 from cluster.buffers import Buffer
 from node.base.records.compression import decompressed
 from node.delivery.push.actions import ACTIONS, Action, ActionKind
-from node.delivery.push.source import Disposition, Receipt, SourcedMessage
+from node.delivery.push.source import (
+    POSTPONED_MS_MAX,
+    POSTPONED_MS_MIN,
+    Disposition,
+    Receipt,
+    SourcedMessage,
+)
 from node.delivery.queue.leader.settle_calls import add_release
 from node.delivery.queue.session.settlement_plan import ADAPTER_REJECTED, SETTLEMENTS_MAX
 from node.partition.queues.update import REJECTED
@@ -34,6 +40,7 @@ from quorumq.v1.records_pb2 import RecordBatch
 
 # A pause waits at most this many ticks for the leader to account for its leases.
 _PAUSED_TICKS_MAX = 40
+_DELAY_STEPS = 16  # The leader needs a row for each different delay.
 _TRANSACTION_FIELDS: dict[Disposition, dict[str, Any]] = {
     Disposition.ACKNOWLEDGE: {"ack": pb.Acknowledge()},
     Disposition.REQUEUE: {"release": pb.Release()},
@@ -53,6 +60,8 @@ class HeldLease:
     holdings: PartitionHoldings
     lease_id: int
     record_bytes: int  # on average
+    first_delivered_at_ms: int = 0  # It is set only if the records have been delivered before.
+    postponed: set[int] | None = None  # offsets
 
 
 @dataclass(slots=True)
@@ -61,6 +70,26 @@ class LeaseReceipt(Receipt):
 
     lease: HeldLease
     offset: int
+
+    def postpone(self) -> None:
+        lease = self.lease
+        if lease.first_delivered_at_ms:
+            lease.postponed = lease.postponed or set()
+            lease.postponed.add(self.offset)
+
+    def postponement(self, now_ms: int) -> Action:
+        """Returns the release of a postponed record.
+
+        The delay grows with the time since the first delivery, so it comes to exceed the time that
+        the consumer needs to restart. It also varies, which separates the records of a batch from
+        the one that fails it.
+        """
+        lease = self.lease
+        delay_ms = 2 * (now_ms - lease.first_delivered_at_ms)
+        delay_ms = min(max(delay_ms, POSTPONED_MS_MIN), POSTPONED_MS_MAX)
+        step = hash((lease.lease_id, self.offset)) % _DELAY_STEPS
+        delay_ms += delay_ms * step // (2 * _DELAY_STEPS)
+        return Action(ActionKind.RELEASE, delay_ms=delay_ms)
 
 
 def lease_receipt(receipt: Receipt) -> LeaseReceipt:
@@ -190,6 +219,8 @@ class PartitionHoldings:
         messages: list[SourcedMessage] = []
         for leased in delivery.ranges:
             delivery_count = leased.delivery_count
+            if delivery_count > 1:
+                lease.first_delivered_at_ms = leased.first_delivered_at_ms
             chosen = slice(bisect_left(offsets, leased.first), bisect_right(offsets, leased.last))
             messages += [
                 SourcedMessage(record, delivery_count, LeaseReceipt(lease, offset))
@@ -210,7 +241,7 @@ class PartitionHoldings:
                     case ActionKind.ACKNOWLEDGE:
                         request.settled.extend((lease_id, first, count))
                     case ActionKind.RELEASE:
-                        add_release(request, lease_id, first, count)
+                        add_release(request, lease_id, first, count, delay_ms=action.delay_ms)
                     case ActionKind.FAIL:
                         add_release(request, lease_id, first, count, has_failed=True)
                     case ActionKind.RETURN:

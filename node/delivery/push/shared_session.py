@@ -25,7 +25,7 @@ from cluster.tasks import TaskGroup
 from node.base.background.timing import wait_until
 from node.base.read_ahead import ReadAheadBudget
 from node.base.rpc.errors import RequestRefused
-from node.delivery.push.actions import ACTIONS, detailed_action
+from node.delivery.push.actions import ACTIONS, Action, detailed_action
 from node.delivery.push.holdings import LeaseReceipt, PartitionHoldings
 from node.delivery.push.source import (
     UNREADABLE_REASONS,
@@ -72,6 +72,7 @@ class SharedSession:
     changed: Callable[[], None]
     is_awaited: Callable[[], bool]
     settings: Callable[[], QueueSettings | None]
+    wall_ms: Callable[[], int]
 
     def __post_init__(self) -> None:
         self._tasks = TaskGroup("consume")
@@ -273,13 +274,23 @@ class SharedSession:
         for receipt in receipts:
             holdings = receipt.lease.holdings
             if not holdings.is_void:
-                holdings.settle((receipt.lease.lease_id, action, receipt.offset))
+                chosen = self._requeue_of(receipt, action) if is_requeued else action
+                holdings.settle((receipt.lease.lease_id, chosen, receipt.offset))
                 self.delivered -= 1
                 self.unsent += 1
                 if is_requeued:
                     holdings.note_return()
                     holdings.awaited.add(receipt.offset)
                     self.awaiting[holdings.partition] = holdings
+
+    def _requeue_of(self, receipt: LeaseReceipt, action: Action) -> Action:
+        """Delays a postponed record, unless its queue has a retry delay of its own."""
+        if receipt.offset not in (receipt.lease.postponed or ()):
+            return action
+        settings = self.settings()
+        if settings is not None and settings.delays_every_retry:
+            return action
+        return receipt.postponement(self.wall_ms())
 
     def stop_awaiting(self) -> None:
         """Pauses the partitions of the awaited records, which return through the queue."""

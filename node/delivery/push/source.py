@@ -22,6 +22,12 @@ class Receipt:
 
     __slots__ = ()
 
+    def postpone(self) -> None:
+        """Asks for a delay if the message is requeued, so that those behind it get their turn.
+
+        A first delivery ignores this, because a single failure must not change the queue's order.
+        """
+
 
 @dataclass(slots=True)
 class ReadReceipt(Receipt):
@@ -42,6 +48,9 @@ class SourcedMessage(NamedTuple):
 
 # A requeue with this reason is recorded as a failure instead of a release.
 DELIVERY_FAILED = "delivery failed"
+# The bounds of the delay that `Receipt.postpone` asks for.
+POSTPONED_MS_MIN = 1_000
+POSTPONED_MS_MAX = 600_000
 
 
 class Disposition(Enum):

@@ -230,6 +230,7 @@ class ReplicatedSources:
                 changed=source.changed,
                 is_awaited=source.has_waiters,
                 settings=source.settings,
+                wall_ms=source.wall_ms,
             )
             source.use_session(shared)
             self._sessions[source] = shared

@@ -1,5 +1,7 @@
 """Sends and settles in local transactions, at both kinds of address."""
 
+import asyncio
+
 import pytest
 
 from node.api.auth.options import AuthMode
@@ -72,6 +74,7 @@ async def test_a_refused_message_fails_the_commit(_cluster, session, _channel, *
         sender.transfer(message("out"), state=transaction.sending)
         sender.transfer(payload, state=transaction.sending)
         assert (await transaction.end()).error.condition == Condition.TRANSACTION_ROLLBACK
+    await asyncio.sleep(2)  # After its second failure, the input is delayed.
     assert bodies_of(await receiver.drain(9)) == ["in"]
 
 

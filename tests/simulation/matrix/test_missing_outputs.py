@@ -5,15 +5,21 @@ import asyncio
 import pytest
 
 from node.protocols.amqp import methods as m
-from quorumq.v1 import admin_pb2 as admin
-from tests.simulation.api.adapters import ANYONE
 from tests.simulation.matrix.clients import with_every_client
-from tests.simulation.matrix.transactors import Amqp, Amqp10, Amqp10Jms, Failed, Jms, Stomp
+from tests.simulation.matrix.transactors import (
+    LARGE,
+    Amqp,
+    Amqp10,
+    Amqp10Jms,
+    Failed,
+    Jms,
+    Stomp,
+    limit_size,
+)
 from tests.simulation.transient.harness import leave_no_space
 
 pytestmark = pytest.mark.longer
 
-LARGE = "x" * 2_000
 in_every_protocol = pytest.mark.parametrize("protocol", [Amqp, Amqp10, Amqp10Jms, Jms, Stomp])
 through_exchanges = pytest.mark.parametrize("protocol", [Amqp, Amqp10, Stomp])
 from_both_inputs = pytest.mark.parametrize("is_in_memory", [False, True])
@@ -23,11 +29,6 @@ async def bind(clients, *queues, **options):
     for queue in queues:
         await clients.amqp.declare(queue, **options)
         await clients.amqp.call(m.QueueBind(queue=queue, exchange="amq.fanout"))
-
-
-async def limit_size(clients, queue):
-    request = admin.AlterTopicRequest(name=queue, config={"record_bytes_max": 1_024})
-    await clients.api.admin.alter_topic(request, ANYONE)
 
 
 async def counts(clients, *queues):

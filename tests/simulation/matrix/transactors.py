@@ -6,11 +6,20 @@ from contextlib import contextmanager
 from node.protocols.activemq.openwire.commands import WireQueue
 from node.protocols.amqp import methods as m
 from node.protocols.amqp10 import performatives as p
+from quorumq.v1 import admin_pb2 as admin
 from tests.simulation.amqp.client import ClosedByServer
 from tests.simulation.amqp.publishers import confirmed, confirming
 from tests.simulation.amqp10.client import Transaction, address_of
+from tests.simulation.api.adapters import ANYONE
 from tests.simulation.openwire.client import Thrown
 from tests.simulation.stomp.client import StompFailure
+
+LARGE = "x" * 2_000  # `limit_size` rules it out.
+
+
+async def limit_size(clients, queue):
+    request = admin.AlterTopicRequest(name=queue, config={"record_bytes_max": 1_024})
+    await clients.api.admin.alter_topic(request, ANYONE)
 
 
 class Failed(Exception):
@@ -41,8 +50,9 @@ class Transactor:
 
     @classmethod
     async def with_job(cls, clients, *, is_in_memory=False):
-        """Begins a transaction that acknowledges the only message of the queue `in`, or of an
-        exclusive queue or a topic subscription in the node's memory."""
+        """Adds a message to the queue `in`, or to an exclusive queue or a topic subscription in the
+        node's memory. Then it begins a transaction that acknowledges the first message there,
+        whose encoded body becomes `job`."""
         transactor = await cls.connect(clients)
         transactor.is_in_memory = is_in_memory
         await transactor.take_job()
@@ -72,7 +82,9 @@ class Amqp(Transactor):
         await self.send("job", queue="in")
         self.channel = await self.channel.client.channel()
         self.transaction = await self.channel.call(m.TxSelect())
-        self.channel.ack((await self.channel.get("in")).delivery_tag)
+        delivery = await self.channel.get("in")
+        self.job = delivery.body
+        self.channel.ack(delivery.delivery_tag)
 
     async def send(self, text, *, queue="key", exchange=""):
         self.channel.publish(queue, text.encode(), exchange=exchange)
@@ -111,7 +123,9 @@ class Amqp10(Transactor):
             await self.send("job", queue="in")
             self.receiver = await self.session.receiver(self.address("in", ""), 9)
         self.transaction = await Transaction.begin(self.session)
-        self.receiver.settle(*await self.receiver.take(), self.transaction.accepted)
+        (delivery,) = await self.receiver.take()
+        self.job = delivery.payload
+        self.receiver.settle(delivery, self.transaction.accepted)
 
     def address(self, queue, exchange):
         return address_of(queue, exchange)
@@ -154,7 +168,9 @@ class Jms(Transactor):
         self.consumer = await self.client.consume(source)
         await self.client.send(source, "job")
         self.transaction, _ = self.client.begin()
-        self.consumer.ack(await self.consumer.take(1), transaction=self.transaction)
+        dispatch = await self.consumer.receive()
+        self.job = dispatch.message.content
+        self.consumer.ack([dispatch], transaction=self.transaction)
 
     async def send(self, text, *, queue):
         with _as_failed(Thrown):
@@ -184,7 +200,9 @@ class Stomp(Transactor):
         await self.client.publish(source, b"job")
         self.transaction = "t"
         await self.client.call("BEGIN", transaction="t")
-        await self.client.ack(*await self.client.take(), transaction="t")
+        (message,) = await self.client.take()
+        self.job = message.body
+        await self.client.ack(message, transaction="t")
 
     async def send(self, text, *, queue="", exchange=""):
         destination = f"/exchange/{exchange}/key" if exchange else f"/queue/{queue}"

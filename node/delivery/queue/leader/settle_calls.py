@@ -194,11 +194,12 @@ def add_release(
     *,
     has_failed: bool = False,
     is_undelivered: bool = False,
+    delay_ms: int = 0,
 ) -> None:
-    """Adds an entry to `returned` that leaves the delay to the queue."""
+    """Adds an entry to `returned`. Without a `delay_ms`, it leaves the delay to the queue."""
     if is_undelivered:
         request.undelivered.append(len(request.returned) // RETURNED_WIDTH)
-    request.returned.extend((lease_id, first, count, int(has_failed), 0))
+    request.returned.extend((lease_id, first, count, int(has_failed), delay_ms and delay_ms + 1))
 
 
 def add_extension(

@@ -37,6 +37,10 @@ class HeldMessage(Receipt):
     deliveries: int = 0
     is_unsettled: bool = False
     is_ready: bool = False
+    is_postponed: bool = False  # until its next requeue
+
+    def postpone(self) -> None:
+        self.is_postponed = self.deliveries > 1
 
     def __lt__(self, other: object) -> bool:
         return False  # A heap can have a stale entry at the same sort key.

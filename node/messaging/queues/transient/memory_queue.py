@@ -22,6 +22,8 @@ from node.base.rpc.errors import RequestRefused
 from node.base.work.pace import pause_if_due
 from node.delivery.push.source import (
     NO_OPTIONS,
+    POSTPONED_MS_MAX,
+    POSTPONED_MS_MIN,
     ConsumerConflict,
     ConsumerOptions,
     Disposition,
@@ -334,6 +336,9 @@ class InMemoryQueue:
     def _requeue(self, message: HeldMessage) -> None:
         config = self._settings.config
         first_delay_ms, longest_delay_ms = self._settings.retry_delays_ms
+        if message.is_postponed and not first_delay_ms:
+            first_delay_ms, longest_delay_ms = POSTPONED_MS_MIN // 2, POSTPONED_MS_MAX
+        message.is_postponed = False
         if config.HasField("delivery_limit") and message.deliveries > config.delivery_limit:
             self._dead_letters.add(message, pb.DEATH_REASON_DELIVERY_LIMIT)
         elif first_delay_ms:
@@ -354,6 +359,13 @@ class InMemoryQueue:
     ) -> AbstractContextManager[None]:
         """Takes no part in the transaction, whose caller settles these after the commit."""
         return nullcontext()
+
+    async def reread(self, receipt: Receipt) -> bytes | None:
+        """Returns the serialized record of an unsettled message, or None if it is lost."""
+        assert isinstance(receipt, HeldMessage)
+        if receipt.page is None:
+            return receipt.data
+        return await self._storage.fetch(receipt.page, receipt.index)
 
     async def quiesce(self) -> None:
         """Has nothing to do, because nothing is leased ahead."""

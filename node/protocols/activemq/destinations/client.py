@@ -265,8 +265,6 @@ class Client:
         ended = self._transactions.pop(transaction)
         held = [settlement for settled in ended.settlements.values() for settlement in settled]
         try:
-            if (failure := ended.failure) is not None:
-                raise DestinationError(Problem.ROLLED_BACK, failure.text, failure.refusal)
             with ExitStack() as stack:
                 inputs, due_after_commit = await enlist(held, stack)
                 await self._sender.commit(ended, inputs.joined(others))

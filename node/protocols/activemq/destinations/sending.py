@@ -23,10 +23,16 @@ from node.api.exchanges.publishing import (
     naming_queue,
 )
 from node.api.queues.ledger import TransactionInputs
+from node.api.transactions.calls import would_fail_again
 from node.base.progress import Progress
 from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations.destination import Destination, ExchangeAddress
-from node.protocols.activemq.destinations.errors import DestinationError, Problem, error_of
+from node.protocols.activemq.destinations.errors import (
+    DestinationError,
+    Problem,
+    TemporaryDeleted,
+    error_of,
+)
 from node.protocols.activemq.destinations.exchanges import MISSING_EXCHANGE, routable_record
 from node.protocols.activemq.destinations.existing_queues import with_queue_ttl
 from node.protocols.activemq.destinations.ignored_settings import SettingsReporter
@@ -133,6 +139,10 @@ class Sender:
 
     async def commit(self, transaction: Transaction, inputs: TransactionInputs) -> None:
         """Stores a transaction's messages, schedules and acknowledgements, or none of them."""
+        if (failure := transaction.failure) is not None:
+            if failure.refusal is None or would_fail_again(failure.refusal):
+                inputs.postpone()
+            raise DestinationError(Problem.ROLLED_BACK, failure.text, failure.refusal)
         parts = self._parts
         messages = transaction.buffer.messages
         if not (messages or inputs.acks or transaction.schedules):
@@ -191,7 +201,11 @@ class Sender:
                     await self._parts.retrying(partial(self._targets.open_holding_queues, copies))
                 copies = await self.prepare(message.destination, message.new_queue)
         except DestinationError as error:
-            send.fail(error)
+            is_late = isinstance(error, TemporaryDeleted) and len(message.destination.parts()) == 1
+            if is_late and send.within is not None:
+                send.done(None)  # A requester that has left must not fail its server's commit.
+            else:
+                send.fail(error)
             return
         if (waiting := self._accept(send, copies)) is not None:
             await waiting

@@ -5,13 +5,13 @@ from __future__ import annotations
 import re
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
-from functools import partial
 from itertools import count
 
 from node.api.queues.consuming import Disposition
 from node.protocols.activemq.destinations.client import Client
 from node.protocols.activemq.destinations.destination import Kind
-from node.protocols.activemq.destinations.errors import DestinationError
+from node.protocols.activemq.destinations.errors import DestinationError, Problem
+from node.protocols.activemq.destinations.transactions import Transaction
 from node.protocols.activemq.stomp.answers import Answer
 from node.protocols.activemq.stomp.consumer import Consumer, ConsumingConnection
 from node.protocols.activemq.stomp.frames import (
@@ -47,7 +47,7 @@ class Session:
         self.searched = 0
         self._names = DestinationNames(self.connection_id)
         self._consumers: dict[int, Consumer] = {}
-        self._transactions: dict[str, bool] = {}  # whether all of its frames have succeeded
+        self._transactions: dict[str, Transaction] = {}
         self._consumer_numbers = count(1)
         self._message_numbers = count(1)
 
@@ -61,8 +61,10 @@ class Session:
 
     def note_failure(self, frame: Frame) -> None:
         """Keeps a transaction from committing without one of its frames."""
-        if frame.command in ("SEND", "ACK", "NACK"):
-            self._mark_failed(frame.headers.get("transaction"))
+        transaction = self._transactions.get(frame.headers.get("transaction", ""))
+        if transaction is not None and frame.command in ("SEND", "ACK", "NACK"):
+            failure = DestinationError(Problem.ROLLED_BACK, f"a {frame.command} has failed")
+            transaction.failure = transaction.failure or failure
 
     async def close(self, *, counts_deliveries: bool) -> None:
         while self._consumers:
@@ -85,10 +87,7 @@ class Session:
         # ActiveMQ's JMS client parses the id as a connection, a session, a producer and a number.
         message_id = f"{self.connection_id}:-1:1:{next(self._message_numbers)}"
         message = message_of(frame, names, message_id, self.wall_ms())
-        if transaction is None:
-            return self.client.send(message, answer.finish)
-        done = partial(self._finish_transactional_send, transaction, answer)
-        return self.client.send(message, done, transaction=transaction)
+        return self.client.send(message, answer.finish, transaction=transaction)
 
     async def _create_and_send(
         self, frame: Frame, answer: Answer, missing: list[tuple[Kind, str]]
@@ -96,13 +95,6 @@ class Session:
         await self._names.create(self.client, missing)
         if (blocking := self._send(frame, answer)) is not None:
             await blocking
-
-    def _finish_transactional_send(
-        self, transaction: str, answer: Answer, error: DestinationError | None
-    ) -> None:
-        if error is not None:
-            self._mark_failed(transaction)
-        answer.finish(error)
 
     # --- subscriptions
 
@@ -225,16 +217,19 @@ class Session:
         name = frame.name("transaction") or frame.require("transaction")
         if name in self._transactions:
             raise StompError(f"The transaction was already started: {name}")
-        self.client.begin(name)
-        self._transactions[name] = True
+        self._transactions[name] = self.client.begin(name)
         answer.finish()
 
     async def _commit(self, frame: Frame, answer: Answer) -> None:
         name = self._transaction_of(frame) or frame.require("transaction")
-        if not self._transactions.pop(name):
-            self.client.rollback(name)
-            raise FatalError(f"the transaction {quoted(name)} was rolled back, as a frame failed")
-        await self.client.commit(name)
+        has_failed = self._transactions.pop(name).failure is not None
+        try:
+            await self.client.commit(name)
+        except DestinationError:
+            if not has_failed:
+                raise
+            text = f"the transaction {quoted(name)} was rolled back, as a frame failed"
+            raise FatalError(text) from None
         answer.finish()
 
     def _abort(self, frame: Frame, answer: Answer) -> None:
@@ -248,10 +243,6 @@ class Session:
         if name is not None and name not in self._transactions:
             raise ToleratedError(f"Invalid transaction id: {name[:200]}")
         return name
-
-    def _mark_failed(self, name: str | None) -> None:
-        if name in self._transactions:
-            self._transactions[name] = False
 
     def _connect_again(self, _frame: Frame, _answer: Answer) -> None:
         raise StompError("Already connected.")
