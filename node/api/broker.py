@@ -7,7 +7,7 @@ Such a call authenticates the caller (`admit`), checks its rights (`authorize`) 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing
 from dataclasses import InitVar, dataclass
 from functools import partial
@@ -97,6 +97,7 @@ class BrokerApi:
     mqtt: MqttApi
     mqtt_admin: MqttAdminApi
     time: ClusterTime
+    allowing_for_writes: Callable[[float], float]  # lengthens a timeout while most disks are slow
     # Adapters cannot reach these, because the services check no rights.
     read: InitVar[ReadService]
     delivery: InitVar[ConsumeService]

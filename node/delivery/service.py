@@ -271,7 +271,7 @@ class ConsumeService:
 
     async def ack(self, request: pb.AckRequest, call: Call) -> pb.AckResponse:
         """Settles leased records, and returns when the results are durable."""
-        deadline = Deadline.of(call)
+        deadline = Deadline.of(call, default=self._router.write_deadline)
         topic, subscription = await self._find_subscription(request, deadline)
         if subscription.kind is not SubscriptionKind.QUEUE:
             text = f"{subscription.name} is of kind STREAM and has no leases: commit positions"

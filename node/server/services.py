@@ -647,6 +647,7 @@ class Services:
         virtual_hosts = self._new_virtual_host_api(connections)
         provisioned = routing, security_api, schedules, policies, mqtt_admin, virtual_hosts
         return BrokerApi(
+            allowing_for_writes=cluster.disk.allowing_for_writes,
             read=self._reading,
             delivery=self._consuming,
             admin=admin,

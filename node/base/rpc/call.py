@@ -69,12 +69,14 @@ class Deadline:
         self.at = asyncio.get_running_loop().time() + within_s
 
     @classmethod
-    def of(cls, call: Call, *, wait_ms: int = 0) -> Deadline:
+    def of(
+        cls, call: Call, *, wait_ms: int = 0, default: Callable[[float], Deadline] | None = None
+    ) -> Deadline:
         """Returns the caller's deadline, less a margin for the answer. A call without one gets
-        HOLD_S, plus the `wait_ms` that it asks for."""
+        HOLD_S, plus the `wait_ms` that it asks for. `default` may make a later deadline of that."""
         remaining = call.time_remaining()
         if remaining is None:
-            return cls(HOLD_S + wait_ms / 1000)
+            return (default or cls)(HOLD_S + wait_ms / 1000)
         rounded_s = min(ROUNDED_S_MAX, ROUNDED_SHARE * remaining)
         margin_s = min(MARGIN_S_MAX, MARGIN_SHARE * remaining)
         return cls(max(0.0, remaining - rounded_s - margin_s))

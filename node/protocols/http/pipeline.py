@@ -18,6 +18,7 @@ from pathlib import Path
 
 from aiohttp import web
 
+from node.base.rpc.call import HOLD_S
 from node.base.rpc.errors import refused_of
 from node.protocols.http import json_input
 from node.protocols.http.browser_guard import SECURITY_HEADERS, check_content_type
@@ -130,7 +131,7 @@ class RequestPipeline:
             self._server.guard.check_origin(request.headers)
         if request.method == "POST":
             check_content_type(request.headers)
-        within_s = timeout_s(request)
+        within_s = timeout_s(request, self._server.node.api.allowing_for_writes(HOLD_S))
         cluster_id = request.headers.get(CLUSTER_ID_HEADER)
         self._counters.calls_now += 1
         try:

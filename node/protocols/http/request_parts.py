@@ -11,7 +11,6 @@ from aiohttp.http import HttpProcessingError
 
 from node.api.auth.credentials import Credentials, Origin, parse_authorization
 from node.api.context import RequestContext
-from node.base.rpc.call import HOLD_S
 from node.base.rpc.errors import RequestRefused
 from node.protocols.connection.certificates import client_certificate
 from node.protocols.connection.reservations import PROGRESS_BYTES
@@ -33,11 +32,11 @@ def request_context(request: web.Request, transport: asyncio.Transport) -> Reque
     )
 
 
-def timeout_s(request: web.Request) -> float:
+def timeout_s(request: web.Request, default_s: float) -> float:
     """Returns how long the caller lets the broker work. Raises RequestRefused."""
     given = request.headers.get(TIMEOUT_HEADER)
     if given is None:
-        return HOLD_S
+        return default_s
     return json_input.as_integer(given, TIMEOUT_HEADER, 1, TIMEOUT_MS_MAX) / 1000
 
 

@@ -72,7 +72,7 @@ class PullService:
         partitions = requested_partitions(pull.partitions, topic)
         if pull.selector:
             check_selector("selector", pull.selector)
-        deadline = Deadline.of(call, wait_ms=pull.wait_ms)
+        deadline = Deadline.of(call, wait_ms=pull.wait_ms, default=self.pulls.router.write_deadline)
         caller = sessions_of(session_id) if pull.session_timeout_ms else ""
         search = PullSearch(
             self.pulls,
