@@ -517,9 +517,8 @@ class Services:
         retained = RetainedMessages(
             router, self._access, self._routing, self._producing, plan_topic, now_ms, tasks
         )
-        mqtt_router = MqttRouter(
-            self._routing, TopicCopies(self._routing, retained), self._live, tasks
-        )
+        topic_copies = TopicCopies(self._routing, retained, self._admin.topics)
+        mqtt_router = MqttRouter(self._routing, topic_copies, self._live, tasks)
         sessions = PersistentSessions(
             cluster,
             router,

@@ -385,7 +385,7 @@ class Settings:
     mqtt_packet_bytes_max: int = _bytes(
         16 << 20,
         "Largest packet from an MQTT client, up to 16 MiB, which is the limit of a record. A"
-        " mapped topic still refuses messages above its own `record_bytes_max`.",
+        " mapped topic that sets `record_bytes_max` still refuses messages above that.",
         least=1_024,
     )
     mqtt_subscriptions_max: int = _number(

@@ -1,25 +1,37 @@
 """Finds the copies of a published message for ordinary topics: its mapped and its retained ones.
 
 A *mapping* stores the MQTT messages that match a filter in a topic, or passes them to an exchange.
+
+A message that one of these topics must refuse gets no copy anywhere. MQTT 3.1.1 cannot report that,
+so its client is then told that the message has arrived. Such a loss needs a limit that somebody has
+chosen, and a topic's default limit is therefore raised when a message exceeds it.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 
+from node.base.records.ingest import BYTES_LIMIT
 from node.base.rpc.call import Deadline
 from node.base.work.budget import NotQuick
+from node.log.topics import AdminTopics
 from node.messaging.mqtt.message import MqttMessage, record_of
 from node.messaging.mqtt.retained.service import RetainedMessages, topic_route
+from node.messaging.queues.replicated.views import BrokerCall
 from node.messaging.routing.copy_checks import find_refusal_among
 from node.messaging.routing.router import Headers, LazyRecord, Route
 from node.messaging.routing.service import RoutingCore
 from node.messaging.routing.submission import RoutedMessage
 from node.store.metadata.objects.mqtt_mappings import MappingDirectory, TargetMappings, translated
-from node.store.metadata.topics.topic_settings import settings_of
+from node.store.metadata.topics.model import Topic
+from node.store.metadata.topics.topic_settings import has_default_sizes, own_config, settings_of
 from node.v1.mqtt_topics_pb2 import MappedFilter
 from quorumq.partitioner import kafka_partition_of
+from quorumq.v1.admin_pb2 import AlterTopicRequest, TopicConfig
 from quorumq.v1.records_pb2 import Record
+
+logger = logging.getLogger(__name__)
 
 _CLIENT_ID_HEADER = "mqtt-client-id"
 _USER_HEADER = "mqtt-user"
@@ -33,8 +45,11 @@ class TopicCopies:
     The `author` is the publisher's user, and empty without authentication.
     """
 
-    def __init__(self, routing: RoutingCore, retained: RetainedMessages) -> None:
+    def __init__(
+        self, routing: RoutingCore, retained: RetainedMessages, topics: AdminTopics
+    ) -> None:
         self._routing = routing
+        self._topics = topics
         self._catalog = routing.catalog
         self._directory = MappingDirectory(routing.catalog)
         self._retained = retained
@@ -64,7 +79,7 @@ class TopicCopies:
             if (copy := self._retained.quick_copy(namespace, message, dedup_id)) is None:
                 raise NotQuick
             copies.append(copy)
-        if message.qos and self._routing.work.quickly(find_refusal_among(self._catalog, copies)):
+        if self._routing.work.quickly(find_refusal_among(self._catalog, copies)):
             raise NotQuick
         return copies
 
@@ -89,13 +104,26 @@ class TopicCopies:
                 copies += _to_exchange(route, record)
             else:
                 copies += self._to_topic(target, mapped, record)
-        # The sender of a refused message may repeat it, so no session or topic may get a copy.
-        checking = find_refusal_among(self._catalog, copies)
-        if message.qos and (found := await self._routing.work.run(checking)):
-            _, topic, refusal = found
-            self._routing.copies.statistics.refused.add(topic.topic_id, topic.name, refusal)
-            raise refusal
+        await self._require_acceptance(copies)
         return copies
+
+    async def _require_acceptance(self, copies: Sequence[RoutedMessage]) -> None:
+        """Raises RequestRefused if the settings of a topic rule its copy out."""
+        while found := await self._routing.work.run(find_refusal_among(self._catalog, copies)):
+            _, topic, refusal = found
+            is_too_large = refusal.reason in ("RECORD_TOO_LARGE", "BATCH_TOO_LARGE")
+            if not (is_too_large and has_default_sizes(own_config(topic.settings))):
+                self._routing.copies.statistics.refused.add(topic.topic_id, topic.name, refusal)
+                raise refusal
+            await self._raise_limit(topic)
+
+    async def _raise_limit(self, topic: Topic) -> None:
+        config = TopicConfig(record_bytes_max=BYTES_LIMIT)
+        request = AlterTopicRequest(name=topic.name, topic_id=topic.topic_id, config=config)
+        await self._topics.alter_topic(request, BrokerCall())
+        text = "topic %s: raised the default record_bytes_max to %d for a mapped MQTT message"
+        logger.warning(text, topic.name, BYTES_LIMIT)
+        await self._routing.barrier.spread()  # The topic's leaders check the limit too.
 
     def _mapped(
         self, namespace: str, message: MqttMessage, author: str, dedup_id: str

@@ -225,13 +225,11 @@ class Session:
             answers.pop(0)
             connection.intake.release_command(size)
             if outcome is not None and outcome is not _NOT_FOUND:
-                if kind is not None and outcome.is_by_content and not self._encoder.is_v5:
-                    # An answer would confirm the message. After a close, the client would repeat
-                    # it forever, ahead of all its later messages.
+                if outcome.is_by_content and not self._encoder.is_v5:
+                    # As in Mosquitto, it is acknowledged. The client would otherwise repeat it
+                    # after a close, or keep it in its window, and stop its later messages.
                     self._refusal = f"a message was refused: {outcome}"
-                    connection.count_error(outcome)
-                    continue
-                if not self._can_answer(kind, outcome):
+                elif not self._can_answer(kind, outcome):
                     self.abandon_answers()  # A later one would overtake this message.
                     connection.fail(outcome)
                     return

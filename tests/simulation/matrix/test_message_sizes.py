@@ -7,11 +7,12 @@ from node.base.records.ingest import BYTES_LIMIT
 from node.protocols.activemq.destinations import sending
 from node.protocols.activemq.openwire.commands import WireQueue
 from node.protocols.amqp import methods as m
+from node.store.metadata.topics.topic_settings import KAFKA_RECORD_BYTES
 from quorumq.v1.admin_pb2 import AlterTopicRequest
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.matrix import creators, receivers, senders
 from tests.simulation.matrix.clients import with_every_client
-from tests.simulation.mqtt.administered import administered
+from tests.simulation.mqtt.administered import administered, records_of
 from tests.simulation.openwire.client import Thrown
 
 pytestmark = pytest.mark.longer
@@ -81,8 +82,7 @@ def test_a_composite_destination_stores_no_copy_if_a_member_must_refuse(monkeypa
     with_every_client.run(scenario)
 
 
-@pytest.mark.parametrize("qos", [1, 2])
-@pytest.mark.parametrize("version", [4, 5])
+@pytest.mark.parametrize(("version", "qos"), [(4, 0), (4, 1), (4, 2), (5, 1), (5, 2)])
 @administered
 async def test_a_device_continues_after_a_message_that_a_mapped_topic_refuses(
     cluster, client, *, version, qos
@@ -93,9 +93,22 @@ async def test_a_device_continues_after_a_message_that_a_mapped_topic_refuses(
     await application.subscribe("devices/#")
     device = await cluster.connect("device", version=version, clean_start=False)
     photo_id = device.send_publish("devices/photo", bytes(2_000), qos, retain=True)
-    assert await device.publish("devices/heat", b"21", qos) == 0
-    answers = [one.reason for one in device.packets if one.packet_id == photo_id]
-    assert answers == ([0x97] if version == 5 else []), "the photo is never confirmed"
+    assert await device.publish("devices/heat", b"21") == 0
+    if qos:
+        answers = [one.reason for one in device.packets if one.packet_id == photo_id]
+        assert answers == [0x97 if version == 5 else 0]
     assert [one.payload for one in await application.take_within(2)] == [b"21"]
     await application.subscribe("devices/photo")
     assert not await application.take_within(1)
+
+
+@pytest.mark.parametrize("record_bytes_max", [None, KAFKA_RECORD_BYTES])
+@administered
+async def test_a_default_limit_refuses_no_mapped_message(cluster, client, *, record_bytes_max):
+    for name in ("readings", "archive"):
+        await client.admin.create_topic(name, record_bytes_max=record_bytes_max)
+        await client.mqtt.set_mapping("devices/#", topic=name, direction="in")
+    device = await cluster.connect("device", version=4)
+    assert await device.publish("devices/photo", bytes(1_500_000)) == 0
+    for name in ("readings", "archive"):
+        assert [len(one.value) for one in await records_of(client, name)] == [1_500_000]

@@ -80,6 +80,8 @@ KAFKA_RECORD_BYTES = 1_048_588
 # MQTT sessions and shared subscriptions of earlier releases store this limit, which nobody chose.
 _FORMER_MQTT_BYTES = 1 << 30
 MQTT_DEDUP_IDS_MAX = 2_000
+# A session's copy of the largest message also has its MQTT topic, a dedup id and delivery options.
+_MQTT_ADDED_BYTES = 64 << 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +113,12 @@ class TopicSettings:
 def is_created_by_kafka(config: pb.TopicConfig) -> bool:
     """Recognizes the topic by Kafka's size limits, since it stores only the given configs."""
     return config.batch_bytes_max == BYTES_LIMIT or config.record_bytes_max == KAFKA_RECORD_BYTES
+
+
+def has_default_sizes(config: pb.TopicConfig) -> bool:
+    """Returns whether nobody has chosen the limits on the size of records and batches."""
+    has_default_batches = config.batch_bytes_max in (0, BYTES_LIMIT)
+    return has_default_batches and config.record_bytes_max in (0, KAFKA_RECORD_BYTES)
 
 
 def has_kafka_retention(config: pb.TopicConfig, kafka_configs: Container[str]) -> bool:
@@ -169,11 +177,15 @@ def _tiering_violations(config: pb.TopicConfig) -> list[tuple[str, str]]:
 def own_config(settings: bytes) -> pb.TopicConfig:
     """Parses stored settings, without the size limit that MQTT's queues once had by default."""
     config = pb.TopicConfig.FromString(settings)
-    has_mqtt_window = config.dedup_window_count == MQTT_DEDUP_IDS_MAX and not config.dedup_window_ms
-    is_mqtt = has_mqtt_window and config.retention_consumed
-    if is_mqtt and config.retention_bytes == _FORMER_MQTT_BYTES:
+    if _is_mqtt_queue(config) and config.retention_bytes == _FORMER_MQTT_BYTES:
         config.ClearField("retention_bytes")
     return config
+
+
+def _is_mqtt_queue(config: pb.TopicConfig) -> bool:
+    """Recognizes the storage of a session or a shared subscription."""
+    has_mqtt_window = config.dedup_window_count == MQTT_DEDUP_IDS_MAX and not config.dedup_window_ms
+    return has_mqtt_window and config.retention_consumed
 
 
 def with_defaults(config: pb.TopicConfig) -> pb.TopicConfig:
@@ -205,10 +217,12 @@ def _parse_common(settings: bytes, version: int) -> TopicSettings:
     config = with_defaults(own_config(settings))
     is_kafka_default = has_kafka_retention(config, kafka_configs_of(settings))
     has_default_retention = is_kafka_default and not config.HasField("retention_keeps_backlog")
+    takes_any_message = _is_mqtt_queue(config) and config.record_bytes_max == BYTES_LIMIT
+    added_bytes = _MQTT_ADDED_BYTES if takes_any_message else 0
     return TopicSettings(
         limits=BatchLimits(
-            config.record_bytes_max,
-            config.batch_bytes_max,
+            config.record_bytes_max + added_bytes,
+            config.batch_bytes_max + added_bytes,
             features_at(config.feature_level),
             requires_keys=config.compaction,
             # Kafka's topics have this batch limit, and Kafka limits a batch only as it was sent.
