@@ -76,6 +76,8 @@ SMALL_PARTITION_SHARE = 1 / 8  # the usual `reserve_share` of `refuse_if_full`
 
 _RETRY_S = 0.02
 _ATTEMPT_S_MAX = 3.0
+# An attempt waits for two writes, and a backup's hold between them lasts for up to two more.
+_WRITES_PER_ATTEMPT = 4
 _RELAY_RETRY_S = 0.25
 _REFRESH_TIMEOUT_S = 1.0
 _REACHABILITY_POLL_S = 0.25  # No event reports that a node has become unreachable.
@@ -98,6 +100,7 @@ class PartitionRouter:
         self.load = cluster.load
         self.wall_ms = cluster.time.now_ms
         self._cluster = cluster
+        self.allowing_for_writes = cluster.disk.allowing_for_writes
         self._replicas = replicas
         self.attention = replicas.attention
         self.instances = Instances(cluster, catalog, replicas)
@@ -454,7 +457,7 @@ class PartitionRouter:
 
     def write_deadline(self, within_s: float) -> Deadline:
         """Returns a deadline for an operation that writes. It is later while the disks are slow."""
-        return Deadline(self._cluster.disk.allowing_for_writes(within_s))
+        return Deadline(self.allowing_for_writes(within_s))
 
     def _extend_if_held(self, deadline: Deadline) -> bool:
         """Gives a change more time if a backup may be delaying it, and returns whether it did."""
@@ -523,7 +526,8 @@ class PartitionRouter:
     ) -> R | wire.OperationResponse:
         """Makes one attempt. Returns the operation's own response if it has succeeded on this node,
         and an OperationResponse in all other cases. Raises PeerError."""
-        timeout_s = min(deadline.left_s(), self._cluster.disk.allowing_for_writes(_ATTEMPT_S_MAX))
+        attempt_s = self.allowing_for_writes(_ATTEMPT_S_MAX, _WRITES_PER_ATTEMPT)
+        timeout_s = min(deadline.left_s(), attempt_s)
         if node_id == self._cluster.node_id:
             try:
                 async with asyncio.timeout(timeout_s):

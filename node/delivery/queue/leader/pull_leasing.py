@@ -61,11 +61,13 @@ class PullLeasing:
             return own.PullPartitionResponse()
         consumer = served or _attach(leader, request)
         answer = own.PullPartitionResponse()
+        # No record is leased until the partition's previous command has been written.
+        grant_s = self._router.allowing_for_writes(_GRANT_S)
         try:
             if served:
-                await _await_grants(leader, consumer)
+                await _await_grants(leader, consumer, grant_s)
             else:
-                await _obtain_leases(leader, consumer, request, is_repeat=is_repeat)
+                await _obtain_leases(leader, consumer, request, grant_s, is_repeat=is_repeat)
             attached = AttachedPartition(leader, consumer, self._router.repair)
             await _take_deliveries(attached, answer, has_receipts=not request.omits_receipts)
             for offset in consumer.skipped:
@@ -133,7 +135,11 @@ def _attach(leader: QueueLeader, request: own.PullPartitionRequest) -> PullConsu
 
 
 async def _obtain_leases(
-    leader: QueueLeader, consumer: PullConsumer, request: own.PullPartitionRequest, is_repeat: bool
+    leader: QueueLeader,
+    consumer: PullConsumer,
+    request: own.PullPartitionRequest,
+    grant_s: float,
+    is_repeat: bool,
 ) -> None:
     """Finds the leases of an earlier attempt, or else asks for new ones."""
     if is_repeat:  # grants to the first attempt may still be in flight
@@ -141,12 +147,12 @@ async def _obtain_leases(
         await leader.settle(own.SettleRequest())
     if not consumer.unsent:
         consumer.allow(own.Allow(records=request.records_max, bytes=request.bytes_max))
-        await _await_grants(leader, consumer)
+        await _await_grants(leader, consumer, grant_s)
     elif request.restart_leases:
         await _extend(leader, consumer.unsent, request.consumer.lease_ms)
 
 
-async def _await_grants(leader: QueueLeader, consumer: PullConsumer) -> None:
+async def _await_grants(leader: QueueLeader, consumer: PullConsumer, grant_s: float) -> None:
     """Returns when the consumer's leases are committed, or the leader has nothing for it."""
 
     def is_answered() -> bool:
@@ -155,7 +161,7 @@ async def _await_grants(leader: QueueLeader, consumer: PullConsumer) -> None:
         # It may have been granted records of an Append that stored nothing.
         return not (consumer.has_credit or consumer.is_in_flight)
 
-    timeout_s = _LIMITED_GRANT_S if leader.gate.is_active else _GRANT_S
+    timeout_s = _LIMITED_GRANT_S if leader.gate.is_active else grant_s
     await wait_until(is_answered, consumer.changed, timeout_s)
     consumer.allow(own.Allow())
     while (consumer.is_in_flight or consumer.phase is OPENING) and not consumer.detached:
