@@ -136,7 +136,7 @@ COUNTED_ENTRIES: Final = 30  # A Redis trim does not count the records that a re
 BATCH_IDS: Final = 30  # The catalog applies a batch that has an id only once.
 CLOSED_TOPICS: Final = 30  # No record enters a queue between the check of `if_empty` and its end.
 
-PROMOTION_REWINDS: Final = 31  # A forced promotion can undo recent acknowledgements.
 SCATTERED_REMOVALS: Final = 31  # Any number of records can leave from the middle of a queue.
 REFUSED_TRANSFERS: Final = 31  # A partition without disk space can refuse a redrive's records.
 SINGLE_EXPIRIES: Final = 31  # Retention can remove a single record that is unsettled or the last.
+UNDO_LOGS: Final = 31  # A forced promotion can undo recent acknowledgements.

@@ -16,7 +16,7 @@ from cluster import features
 from node.partition import appending, consuming, transaction_steps, trimming
 from node.partition import commands as c
 from node.partition.importing import apply_import
-from node.partition.mirrors import copying
+from node.partition.mirrors import copying, undoing
 from node.partition.mirrors.notes import apply_note
 from node.partition.mirrors.promotion import promote
 from node.partition.mirrors.table import Role
@@ -167,6 +167,8 @@ class PartitionMachine(Partition):
             return copying.begin(self, index, command)
         if table.copy_index or isinstance(command, c.FinishCopy):
             return copying.fill(self, index, command)
+        if isinstance(command, c.TruncateUndoLog):
+            return c.Noted(), undoing.truncate(self, command)
         return self._dispatch(index, command)
 
     def _repeat_source_entry(
@@ -177,7 +179,12 @@ class PartitionMachine(Partition):
         if isinstance(command, c.RequireCatalog | c.Offload):  # They concern only the source.
             return ()
         self.applied_index = source_index
-        _, effects = self._dispatch(source_index, command)
+        if self.mirror.undo_log is None:
+            _, effects = self._dispatch(source_index, command)
+        else:
+            self._advance_clocks(command.stamp)  # A deferred command would not.
+            dispatch = partial(self._dispatch, source_index, command)
+            effects = undoing.repeat(self, self.mirror.undo_log, command, dispatch)
         self.applied_index = index
         for effect in effects:
             if type(effect) is c.RecordsAppended:

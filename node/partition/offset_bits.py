@@ -173,6 +173,18 @@ class SettledOffsets(_OffsetBlocks):
             self._blocks[number] = _FULL if block == _FULL else block
             self._dirty[number // _SEGMENT_BLOCKS] = None
 
+    def remove(self, number: int, bits: int) -> None:
+        """Takes settled offsets of one block out of the set."""
+        base = number * BLOCK_OFFSETS
+        for lowered, settled in by_block(base, self.floor):
+            self._blocks[lowered] = self._blocks.get(lowered, 0) | settled
+            self._dirty[lowered // _SEGMENT_BLOCKS] = None
+        self.floor = min(self.floor, base + first_bit(bits))
+        self._blocks[number] &= ~bits
+        self._dirty[number // _SEGMENT_BLOCKS] = None
+        if not self._blocks[number]:
+            del self._blocks[number]
+
     def block(self, number: int) -> int:
         """Returns the settled offsets of the block that begins at number * BLOCK_OFFSETS."""
         below = self.floor - number * BLOCK_OFFSETS

@@ -143,6 +143,18 @@ class Positions(BucketTable[str, Position]):
         refused = self._put(commit.subscription_id, position, count_max)
         return refused or PositionCommitted(commit.position)
 
+    def move_back(self, subscription_id: str, former: Position) -> bool:
+        """Restores what consumers read from an earlier position. Returns whether it was earlier."""
+        current = self.get(subscription_id)
+        if current is None or current.position <= former.position:
+            return False
+        mark = current.mark and GroupMark(
+            *_order(current.mark), former.group_offset, former.leader_epoch
+        )
+        moved = current._replace(position=former.position, metadata=former.metadata, mark=mark)
+        self._put(subscription_id, moved, POSITIONS_MAX)
+        return True
+
     def _is_from_owner(self, commit: PositionCommit) -> bool:
         """Returns whether the commit claims to come from the session that owns the partition."""
         return commit.generation is not None and commit.subscription_id in self.owners

@@ -7,8 +7,8 @@ import pytest
 from cluster import features
 from node.local_cluster import LocalCluster
 from quorumq import Client, QuorumqError, connect
-from tests.compatibility.releases import Releases
-from tests.compatibility.upgrading import SETTINGS, stop_and_upgrade
+from tests.compatibility.releases import LATEST, Releases
+from tests.compatibility.upgrading import SETTINGS, stop_and_upgrade, upgrade
 from tests.integration.mirrors import is_promoted, until_mirror, values
 from tests.integration.watching import until_none
 
@@ -57,6 +57,44 @@ async def older_version(standby: Client, feature: int) -> str:
     """Ignores the copies, which keep the machine version of their source."""
     version = (await standby.admin.get_cluster()).machine_version
     return f"version {version}" if version < feature else ""
+
+
+async def test_a_standby_begins_its_undo_logs_after_a_rolling_upgrade(release: Releases) -> None:
+    old = release(LATEST).environment
+    async with (
+        LocalCluster(1, environment=old) as east,
+        LocalCluster(environment=old, settings=SETTINGS) as west,
+        await connect(east.servers) as source,
+        await connect(west.servers) as standby,
+    ):
+
+        async def finish_job() -> None:
+            (pulled,) = await source.pull("jobs", "queue", wait_ms=5_000)
+            await source.settle([pulled.receipt], "ack")
+            marker = await source.send("jobs", b"later")
+            await until_none(lambda: lacks(standby, marker.offset))
+
+        await standby.admin.create_topic("load")  # `upgrade` waits for its replicas.
+        await source.routing.declare_queue("jobs", placement="dedicated")
+        for number in range(4):
+            await source.send("jobs", b"%d" % number)
+        await standby.mirrors.create_mirror("dr", f"quorumq://{east.servers}")
+        for node_id in west.nodes:
+            await finish_job()
+            await upgrade(west, standby, node_id)
+        await until_none(lambda: older_version(standby, features.UNDO_LOGS))
+        await finish_job()
+        east.nodes[1].kill()
+
+        await standby.mirrors.promote_mirror("dr", force=True)
+        await until_mirror(standby, "dr", is_promoted)
+        (first,) = await standby.pull("jobs", "queue", wait_ms=10_000)
+        assert first.record.value == b"3"
+
+
+async def lacks(standby: Client, offset: int) -> str:
+    status = await standby.mirrors.get_mirror("dr")
+    return "" if any(part.next_offset > offset for part in status.parts) else f"offset {offset}"
 
 
 async def test_what_an_earlier_release_has_mirrored_is_confined(release: Releases) -> None:

@@ -10,7 +10,7 @@ from tests.tidy import layers
 from tests.tidy.source import Source, all_sources, product_sources, snippet, within
 
 # Lower this number when you move helpers out of a test file. Never raise it.
-IMPORTS_OF_TEST_FILES_MAX = 164
+IMPORTS_OF_TEST_FILES_MAX = 162
 
 
 def wrong_imports(source: Source) -> list[str]:

@@ -22,6 +22,7 @@ from node.partition.imports import RESTORED_QUEUE_NUMBER_MIN, pack_segments
 from node.partition.machine import PartitionMachine
 from node.partition.mirrors.promotion import has_decision
 from node.partition.mirrors.table import Role
+from node.partition.mirrors.undoing import undo
 from node.partition.queues.idle_marks import IdleMarks
 from node.partition.succession import abort_open_transactions, take_ids
 from node.partition.transaction_steps import end_transaction
@@ -83,6 +84,7 @@ class Translation:
             for key, transaction in list(machine.transactions.open.items()):
                 if key in self.committed:
                     end_transaction(machine, transaction.ref, True)
+            undo(machine)
         self._begin_new_subscriptions(machine, first_later_subscription)
         abort_open_transactions(machine)
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+from cluster import features
 from node.base.field_text import enum_name
 from node.base.impact_text import described_loss
 from node.base.units import shown_duration
@@ -70,7 +71,7 @@ def show_mirror(mirror: pb.Mirror, output: Output) -> None:
     _print_notes("Problems", mirror.problems)
     _print_notes("Notices", mirror.notices)
     if mirror.state == pb.MIRROR_STATE_PROMOTED:
-        _print_promotion(mirror.promotion, is_drain=mirror.config.drain)
+        _print_promotion(mirror)
     else:
         has_offsets = not mirror.config.drain
         _print_parts(mirror.parts, has_offsets=has_offsets, is_lag_unknown=mirror.is_lag_unknown)
@@ -141,7 +142,9 @@ def _lag_fields(measured: pb.Mirror | pb.MirrorPart, *, is_unknown: bool) -> dic
     }
 
 
-def _print_promotion(promotion: pb.MirrorPromotion, *, is_drain: bool) -> None:
+def _print_promotion(mirror: pb.Mirror) -> None:
+    promotion = mirror.promotion
+    is_drain = mirror.config.drain
     ended = shown_time(promotion.ended_at_ms)
     if not promotion.is_forced:
         print(f"\nPromoted at {ended}, after everything had arrived.")
@@ -153,7 +156,10 @@ def _print_promotion(promotion: pb.MirrorPromotion, *, is_drain: bool) -> None:
     elif promotion.complete_until_ms:
         until = shown_time(promotion.complete_until_ms)
         print(f"It has everything that the source had acknowledged before {until}.")
-        print("A job that a worker passed on after that time, outside a transaction, may be lost.")
+        if mirror.peer_cluster_id and promotion.machine_version >= features.UNDO_LOGS:
+            print("Jobs that were finished since shortly before then are delivered again.")
+        else:
+            print("A job that a worker passed on since then, outside a transaction, may be lost.")
     else:
         print("The copy was not known to be complete at any time.")
     if promotion.missing_records or not is_drain:  # Not every source reports its queues' lengths.

@@ -213,6 +213,7 @@ class Promoter:
             end_producer_id=row.end_producer_id,
             keeps_origins=keeps_origins,
             source_topic_id=source_id,
+            is_forced=report.is_forced,
         )
 
     def _translated_references(self, row: StoredMirror, local: LocalReplica) -> dict[str, str]:

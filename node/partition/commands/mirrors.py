@@ -96,6 +96,7 @@ class Promote(Command):
 
     Each of `old_ids` becomes the id at its index in `new_ids`, and likewise for producers. Other
     subscriptions are dropped, and so are other producers unless their ids are in the range.
+    If it `is_forced`, the progress in the undo log is undone.
     """
 
     machine_version: int
@@ -107,6 +108,16 @@ class Promote(Command):
     end_producer_id: int
     keeps_origins: bool
     source_topic_id: str
+    is_forced: bool = False
+
+
+@dataclass(slots=True)
+class TruncateUndoLog(Command):
+    """Begins the next period of a copy's undo log at `now_ms`, if the current one began no later
+    than `complete_until_ms`. The first such command creates the log."""
+
+    complete_until_ms: int
+    now_ms: int
 
 
 def is_mirrors_own(command: Command) -> bool:

@@ -100,6 +100,7 @@ def _finish(machine: Partition, command: c.FinishCopy) -> c.Outcome:
     own_table.copied_at_ms = command.copied_at_ms
     own_table.copy_index = 0
     own_table.copy_offset = 0
+    own_table.undo_log = None  # A capture does not tell how its records were settled.
     state.mirror = own_table
     machine.become(state)
     new_holes = tuple(hole for hole in holes if _range_of(hole) not in old_ranges)

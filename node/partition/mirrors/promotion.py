@@ -10,7 +10,7 @@ from cluster import features
 from node.partition import commands as c
 from node.partition import succession
 from node.partition.fence import SlotMapFence
-from node.partition.mirrors import copying
+from node.partition.mirrors import copying, undoing
 from node.partition.mirrors.table import MirrorTable, Role
 from node.partition.partition import Partition
 from node.partition.queues.idle_marks import IdleMarks
@@ -23,6 +23,8 @@ def promote(machine: Partition, command: c.Promote) -> c.Outcome:
     forked_offset = mirror.copy_offset if mirror.copy_index else machine.next_offset
     forked_offset = machine.transactions.stable_offset(forked_offset)  # The source may commit them.
     effects = copying.abandon(machine)
+    if command.is_forced:
+        undoing.undo(machine)
 
     # Map the source's ids to those of this cluster.
     ids = dict(zip(command.old_ids, command.new_ids, strict=True))

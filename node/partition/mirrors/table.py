@@ -6,6 +6,7 @@ from dataclasses import asdict, dataclass, field, fields
 from enum import IntEnum
 
 from node.partition.commands import UNSTAMPED, LogPlace, MoveCursor
+from node.partition.mirrors.undo_log import UndoLog
 from node.partition.state import (
     VERSION_BYTE,
     FrozenSegment,
@@ -47,6 +48,7 @@ class MirrorTable:
     decisions: dict[tuple[int, int], tuple[LogPlace, ...]] = field(default_factory=dict)
     cursors: dict[int, MoveCursor] = field(default_factory=dict)  # by mirror
     former_ids: dict[str, str] = field(default_factory=dict)
+    undo_log: UndoLog | None = None  # Only the copy of another quorumq cluster has one.
     has_changed: bool = field(default=False, compare=False)
 
     def addressee(self, stored_id: str) -> str:
@@ -74,6 +76,8 @@ class MirrorTable:
         for cursor in map(asdict, self.cursors.values()):
             message.cursors.add(**{name: cursor[name] for name in _CURSOR_FIELDS})
         message.former_ids.update(self.former_ids)
+        if self.undo_log is not None:
+            self.undo_log.store(message.undo_log)
         data = VERSION_BYTE + message.SerializeToString(deterministic=True)
         return [(_SEGMENT, lambda: data)]
 
@@ -88,6 +92,8 @@ class MirrorTable:
             values = (getattr(cursor, part) for part in _CURSOR_FIELDS)
             self.cursors[cursor.mirror] = MoveCursor(UNSTAMPED, *values)
         self.former_ids = dict(message.former_ids)
+        if message.HasField("undo_log"):
+            self.undo_log = UndoLog.restored(message.undo_log)
 
 
 _UNUSED = MirrorTable()

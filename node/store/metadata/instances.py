@@ -69,6 +69,7 @@ class Instances:
 
     - Each of `rests` returns the milliseconds until a service next has work in an instance that
       is led here, provided that nothing changes. It is 0 while the instance has to stay loaded.
+    - `passive_rests` take their place while the topic is read-only or being restored.
     - `led_watchers` receive the id of an instance whose leadership here may have begun or ended,
       or that was imported.
     - `parked_watchers` receive the changes of the parked instances that are led here.
@@ -78,6 +79,7 @@ class Instances:
 
     def __init__(self, cluster: Cluster, catalog: TopicCatalog, replicas: LocalReplicas) -> None:
         self.rests: list[Callable[[LocalReplica], float]] = []
+        self.passive_rests: list[Callable[[LocalReplica], float]] = []
         self.led_watchers: list[Callable[[int], None]] = []
         self.parked_watchers: list[Callable[[ParkedChange], None]] = []
         self.on_parked: Callable[[int, int, int], None] = lambda _group, _number, _due_at_ms: None
@@ -212,13 +214,12 @@ class Instances:
             return 0
         if store.machine.transactions.open and group.is_leader and self._catalog.mirrors:
             return 0  # A mirror's promotion looks for open transactions only in awake instances.
-        # A topic that is read-only or being restored has no work, and is woken when that ends.
-        is_served = group.is_leader and not self._catalog.is_passive(store.number)
-        rests = self.rests if is_served else []
+        # An instance is woken when its topic stops being passive.
+        rests = self.passive_rests if self._catalog.is_passive(store.number) else self.rests
         rest_ms = inf
         used_at = group.used_at
         is_brief = loaded.is_brief
-        for rest in rests:
+        for rest in rests if group.is_leader else ():
             try:
                 rest_ms = min(rest_ms, rest(loaded.local))
             except OF_ONE_GROUP as error:

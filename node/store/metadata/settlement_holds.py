@@ -26,6 +26,7 @@ _SETTLING = frozenset(
         "deliver",
         "stage_inputs",
         "trim",
+        "truncate_undo_log",  # On a standby, this makes settlements final.
     )
 )
 

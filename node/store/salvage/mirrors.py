@@ -42,7 +42,7 @@ def apply_after_gap(
         table.copy_offset = 0
         machine.stable_offset = machine.transactions.stable_offset(machine.next_offset)
     table.role = Role.ORIGINAL
-    if isinstance(command, _STEPS_OF_A_COPY):
+    if isinstance(command, (*_STEPS_OF_A_COPY, c.TruncateUndoLog)):
         command = c.AwaitPlaces(stamp)  # a no-op
     unmarked = c.Stamp(stamp.log_time_ms, stamp.wall_time_ms, ahead_ms=stamp.ahead_ms)
     plain = replace(command, stamp=unmarked)

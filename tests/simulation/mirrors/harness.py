@@ -118,6 +118,11 @@ class Site:
         return values
 
 
+def has_final_progress(machine):
+    """Returns whether a copy has nothing that a forced promotion would undo."""
+    return machine.mirror.undo_log is None or machine.mirror.undo_log.is_empty
+
+
 @Simulation
 @asynccontextmanager
 async def two_sites(random, *, nodes=(3, 3), kind=RedisCluster, **options):

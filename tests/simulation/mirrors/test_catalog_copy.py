@@ -14,9 +14,9 @@ from node.store.metadata.routing import commands as r
 from node.store.metadata.routing.model import ExchangeKind, StoredBinding, StoredExchange
 from node.store.metadata.topics import apply as apply_topics
 from quorumq.channel import MESSAGE_BYTES_MAX
+from tests.simulation.mirrors.copies import restart
 from tests.simulation.mirrors.harness import NAME, two_sites
 from tests.simulation.mirrors.queues import create_queue, finish, send
-from tests.simulation.mirrors.test_equality import restart
 
 pytestmark = pytest.mark.longer
 

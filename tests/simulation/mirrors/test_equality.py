@@ -6,53 +6,11 @@ from contextlib import suppress
 import pytest
 
 from node.messaging.mirrors.run import MirrorRun
-from node.partition.imports import StateImport
-from node.partition.mirrors.table import MirrorTable
 from quorumq import RecordOptions
+from tests.simulation.mirrors.copies import compare, restart
 from tests.simulation.mirrors.harness import two_sites
 from tests.simulation.mirrors.queues import PLACEMENTS, create_queue, finish, send, values
 from tests.simulation.mirrors.test_dependencies import lose_rows
-
-
-def state_of(local):
-    """Returns the segments of a checkpoint, without what describes the replica's own log."""
-    machine = local.store.machine
-    names = machine.segment_names()
-    state = machine.restored(0, machine.whole_state())
-    machine.become(machine, names)  # Its next checkpoint must still have all changes.
-    state.mirror, state.imports = MirrorTable(decisions=state.mirror.decisions), StateImport()
-    state.stored_bytes_ever = 0
-    state.compacted.forget_sizes()
-    return dict(state.whole_state()) | {b"holes": [hole[:2] for hole in state.holes]}
-
-
-async def compare(source, standby, *names):
-    await standby.caught_up()
-    for name in names:
-        original, copy = (
-            site.catalog.topic_by_name(f"default/{name}").group_ids[0] for site in (source, standby)
-        )
-
-        def is_level(original=original, copy=copy):
-            indexes = [one.store.machine.mirror.source_index for one in replicas(standby, copy)]
-            return set(indexes) == {source.cluster.leader(original).store.machine.applied_index}
-
-        await standby.cluster.until(is_level, f"copy of {name}")
-        for local in replicas(standby, copy):
-            assert state_of(local) == state_of(source.cluster.leader(original))
-        assert await standby.read(name) == await source.read(name)
-
-
-def replicas(site, group_id):
-    return [broker.router.local(group_id) for broker in site.cluster.brokers()]
-
-
-async def restart(site):
-    for node in site.cluster.nodes.values():
-        await node.crash()
-        node.start()
-    brokers = site.cluster.brokers
-    await site.cluster.until(lambda: all(b.router.is_catalog_current for b in brokers()), "nodes")
 
 
 async def work(source, first):

@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from node.messaging.mirrors.standby import shared_follower
+from tests.simulation.mirrors.copies import restart
 from tests.simulation.mirrors.harness import two_sites
 from tests.simulation.mirrors.queues import PLACEMENTS, create_queue, send
-from tests.simulation.mirrors.test_equality import restart
 
 pytestmark = pytest.mark.longer
 

@@ -9,7 +9,7 @@ from node.partition.commands import Append, Promote
 from node.store.replica import codec
 from node.store.storage import keys
 from tests.simulation.damage import instance_keys
-from tests.simulation.mirrors.harness import two_sites
+from tests.simulation.mirrors.harness import has_final_progress, two_sites
 from tests.simulation.mirrors.queues import PLACEMENTS, create_queue, finish, send, values
 from tests.simulation.shared.harness import checkpoint, keys_in, salvage
 
@@ -26,6 +26,7 @@ async def with_mirrored_jobs(source, standby, *, placement):
     await finish(source, "jobs", 1)
     await send(source, "jobs", range(1, 4))
     await standby.caught_up()
+    await standby.cluster.until(lambda: has_final_progress(standby.machine("jobs")), "undo log")
     yield source, standby
 
 
@@ -65,7 +66,8 @@ def test_a_copy_that_has_lost_a_record_is_reported_and_can_be_promoted(placement
         await send(source, "jobs", [4])
         await standby.until(lambda one: one.problems)
         await standby.promote(force=True)
-        assert await standby.drain("jobs") == values([1, 3])
+        # The acknowledgement of the first job became final only after the lost entry.
+        assert await standby.drain("jobs") in (values([1, 3]), values([0, 1, 3]))
 
     with_mirrored_jobs.run(scenario, placement=placement)
 

@@ -74,7 +74,7 @@ async def test_a_standby_that_has_missed_the_log_copies_what_it_lacks(
         lambda: all(one.router.is_catalog_current for one in standby.cluster.brokers()), "nodes"
     )
     assert (await standby.promote(force=True)).promotion.is_forced
-    assert await standby.drain("jobs") == values(range(110, 160))
+    assert await standby.drain("jobs") == values(range(100, 160))  # The latest ten are repeated.
 
 
 @pytest.mark.exhaustive

@@ -113,8 +113,10 @@ class Accounting:
         if ledger.was_redriven(queue):
             expected.causes["redrive"] = NEVER
             settled = []
+        # A forced promotion makes acknowledged records arrive again.
+        repeated = self._state.accounts[queue].replayed if ledger.origin else 0
         expected.terms = {
-            "received": (len(stored), NEVER if has_copies else len(possible)),
+            "received": (len(stored), NEVER if has_copies else len(possible) + min(repeated, acks)),
             "acknowledged": (len(settled), acks),
             "waiting": (left, NEVER if has_copies else left),
             "in_flight": (kept, kept),

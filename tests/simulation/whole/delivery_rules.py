@@ -54,7 +54,7 @@ def _returned(ledger):
     history = ledger.origin or ledger
     for ack in history.all_handlings():
         message, queue = ack.message, ack.queue
-        if ack.action != "ack" or ack.confirmed_at >= ledger.complete_until:
+        if ack.action != "ack" or ack.confirmed_at >= ledger.repeats_from:
             continue
         if not has_one_copy(ledger, message, queue) or may_be_redriven(ledger, ack):
             continue

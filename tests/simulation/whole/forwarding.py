@@ -1,7 +1,7 @@
 """Passes jobs around a ring of queues, as workers without transactions do.
 
 A worker publishes a job to the next queue, waits for the confirmation, and then acknowledges it.
-The jobs never end, so whenever a backup is taken, its restore must have each of them somewhere.
+The jobs never end, so every restore and every promoted standby must have each of them somewhere.
 """
 
 import asyncio
@@ -43,11 +43,11 @@ class Ring:
                     world.facts["job forwarded"] += 1
 
     async def check(self, restored):
-        """Takes the World of a restored cluster, which the ledger's audit does not drain."""
+        """Takes the World of such a cluster, whose ring the ledger's audit does not drain."""
         found = set()
         for name in _QUEUES:
-            pulled = await restored.client.pull(name, "queue", 1_000, wait_ms=1_000)
-            found.update(one.record.value for one in pulled)
+            while pulled := await restored.client.pull(name, "queue", 1_000, wait_ms=1_000):
+                found.update(one.record.value for one in pulled)
         restored.facts["forwarded jobs checked"] += len(found)
         if missing := _JOBS - found:
             restored.violations.append(("forwarded job lost", f"{sorted(missing)}"))

@@ -191,12 +191,14 @@ class WholeLedger:
         self.interruptions = defaultdict(list)
         self.origin = None
         self.complete_until = NEVER  # What happened before this time must have been kept.
+        self.repeats_from = NEVER  # What was acknowledged since may be delivered again.
         self.known_until = NEVER  # What happened in the origin after this time cannot have been.
 
     def restored(self, began_at, ended_at):
         """Returns the ledger for a restore of the backup that was taken between these times."""
         ledger = WholeLedger(self.layout)
         ledger.origin, ledger.complete_until, ledger.known_until = self, began_at, ended_at
+        ledger.repeats_from = began_at
         ledger.messages, ledger.interruptions = self.messages, self.interruptions
         ledger.transactions = self.transactions
         ledger.purged_at = self.purged_at

@@ -11,7 +11,7 @@ from node.store.tiering.errors import NotCached
 from node.v1.wire_pb2 import Delivery
 from tests.simulation.whole.ledger import now
 
-_CATCH_UP_S_MAX = 30.0
+_CATCH_UP_S_MAX = 60.0  # The undo logs alone take up to 30 s to empty.
 
 
 async def differences(source, standby, facts):
@@ -104,6 +104,8 @@ def _pairs(source, standby, *, are_equal=True):
             index, table = original.store.machine.applied_index, copy.store.machine.mirror
             if are_equal and (table.copy_index or table.source_index != index):
                 return f"{name}/{partition} is at {index}, and its copy at {table}"
+            if are_equal and table.undo_log and table.undo_log.has_removals:
+                return f"{name}/{partition} has deferred removals"
             pairs.append(((name, partition), original.store, copy.store))
     return pairs
 

@@ -34,6 +34,7 @@ from node.messaging.mirrors.run import MirrorRun, SourceError, problem_of
 from node.messaging.mirrors.standby.copier import Diverged, PartitionCopier, located
 from node.messaging.mirrors.standby.driver import is_listed
 from node.messaging.mirrors.standby.link import SourceLink
+from node.messaging.mirrors.standby.undo_logs import due_start
 from node.partition.commands import Trim
 from node.store.metadata.mirrors.model import MirrorPhase
 from node.store.metadata.topics.model import Topic
@@ -276,6 +277,8 @@ class Follower:
             pairs = zip(found, trim.holes, strict=True)
             holes = tuple(own._replace(stored_bytes=theirs.stored_bytes) for own, theirs in pairs)
             data = codec.encode(replace(trim, holes=holes))
+        if (start := due_start(self._context, local_of())) is not None:
+            await writer.command(local_of(), start)
         await writer.send(local_of(), codec.mirrored(data, entry.index))
 
     async def _await_dependency(

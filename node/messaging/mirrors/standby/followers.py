@@ -20,6 +20,7 @@ from node.messaging.mirrors.run import MirrorRun, MirrorTools
 from node.messaging.mirrors.standby.follower import Follower, Following, PartitionFollower
 from node.messaging.mirrors.standby.link import Connect, SourceLink
 from node.messaging.mirrors.standby.shared_follower import SharedFollower
+from node.messaging.mirrors.standby.undo_logs import UndoLogTruncator
 from node.store.metadata.mirrors.model import FOLLOWING_PHASES, StoredMirror
 from node.store.replica.shared_store import SharedStore
 from node.v1.mirror_feed_pb2 import StandbyPosition
@@ -36,6 +37,7 @@ class Followers:
         self._context = context = tools.context
         self._places = places
         self._connect = connect
+        self._truncator = UndoLogTruncator(context)
         self._elections = 0  # a count, to detect changes of leaders
         self._latest: dict[int, dict[int, Progress]] = {}  # by mirror; see Following
         self._listeners: list[Callable[[], None]] = []
@@ -105,7 +107,8 @@ class Followers:
             )
 
     def _follower_tasks(self, following: Following) -> _Work:
-        """Returns a follower for each Raft group of the mirror that this node leads."""
+        """Returns a follower for each Raft group of the mirror that this node leads, and the task
+        that truncates their undo logs."""
         catalog = self._context.catalog
         mirror = following.run.row.number
         work: _Work = {}
@@ -117,6 +120,7 @@ class Followers:
                     work[key] = partial(_follow, SharedFollower, following, local)
             elif topic is not None and topic.mirror == mirror and not topic.kept_until_ms:
                 work[key] = partial(_follow, PartitionFollower, following, local, topic)
+        work["undo logs"] = partial(self._truncator.serve, following.run, following.latest)
         for group_id in list(filter(catalog.is_group_deleted, following.latest)):
             del following.latest[group_id]
         return work

@@ -15,10 +15,12 @@ from quorumq.v1 import mirrors_pb2 as pb
 from tests.simulation.mirrors.harness import Link
 from tests.simulation.whole import audit, mirror_copies, successors
 from tests.simulation.whole.environment import WholeCluster, WholeFaults
+from tests.simulation.whole.forwarding import Ring
 from tests.simulation.whole.ledger import now
 from tests.simulation.whole.world import World
 
 _STEP_S_MAX = 90.0
+_UNDONE_S = 30.0  # A forced promotion may undo acknowledgements from so long before its time.
 _ENDINGS = "planned at rest", "planned in traffic", "forced", "forced"
 # The clients of these features do not follow a promotion, or need the source until they have ended.
 _NEED_THE_SOURCE = {"kafka_members", "moving_in", "mqtt", "mqtt_mappings"}
@@ -106,6 +108,11 @@ class Mirroring:
         world.becomes_read_only = self._ending == "planned in traffic"
         self._fails_back_first = random.random() < 0.5  # The queues are drained afterwards.
         world.before_traffic.append(self._start)
+        self._ring = None
+        if self._ending == "forced" and "backups" not in world.required:
+            self._ring = Ring(world)
+            world.before_traffic.append(self._ring.create)
+            world.after_restore.append(self._ring.check)
 
     async def _start(self):
         world, standby = self._world, self._new.cluster
@@ -125,7 +132,7 @@ class Mirroring:
             await world.some_time(random, latest=0.3)
             await self._new.create("standby")
             if self._ending == "forced":
-                await self._force()
+                await asyncio.gather(self._force(), *([self._ring.run()] if self._ring else []))
             elif self._ending == "planned in traffic":
                 await world.some_time(random)
                 world.ends_at, world.has_faults = now() + 0.2, True  # Requests are now refused.
@@ -160,6 +167,7 @@ class Mirroring:
         report = await new.promote("standby", force=True)
         complete_until = now() - (new.cluster.clock.wall_ms() - report.complete_until_ms) / 1000
         ledger = world.ledger.restored(max(complete_until, seen_until), now())
+        ledger.repeats_from = complete_until - _UNDONE_S
         successor = World(new.cluster, ledger, world.fork_random(), has_faults=True)
         new.serve(successor)
         world.at_end.append(lambda: self._audit_forced(successor, report))
