@@ -14,6 +14,7 @@ from node.base.rpc.provisioning_methods import PREVIEW_CALLS
 from node.cli.framework import failures, option
 from node.cli.framework.output import Output, as_dict, shown, shown_name
 from node.cli.framework.session import confirm, current_output, options, run, yes_option
+from node.definitions.plan.contents import removal_impact
 from node.v1.provisioning_pb2 import PlannedCall, PreviewCallsRequest
 from quorumq import Client, QuorumqError, methods
 from quorumq.errors import ConnectionLost, InternalError, RequestTimeout, Unavailable
@@ -72,9 +73,8 @@ async def impact_of_call(
     return (await client.routing._call(PREVIEW_CALLS, request)).impact
 
 
-async def impact_of_alteration(
-    client: Client, request: pb.PreviewAlterationRequest
-) -> pb.PolicyImpact:
+async def alteration_impact(client: Client, **alteration: Any) -> pb.PolicyImpact:
+    request = pb.PreviewAlterationRequest(**alteration)
     return (await client.policies._call(methods.PREVIEW_ALTERATION, request)).impact
 
 
@@ -103,7 +103,7 @@ class Permit(TypedDict, total=False):
 def confirm_alteration(yes: bool, estimate: Estimator) -> Permit:
     """Says what an alteration deletes, and asks for consent to that. Raises click.Abort or
     click.UsageError."""
-    impact = run(partial(_unless_unknown, estimate))
+    (impact,) = _estimated(estimate)
     if not impact.may_delete_data and ALREADY_ACCEPTED in impact.warnings:
         failures.warn(ALREADY_ACCEPTED)
     return _confirm_losses(yes, [impact], "this change")[0]
@@ -116,13 +116,9 @@ def confirm_seeks(yes: bool, seeks: Sequence[SeekRequest]) -> None:
         starts = [one.start for one in seek.partitions] or [seek.start]
         if all(start.HasField("earliest") for start in starts):
             return pb.PolicyImpact()
-        estimate = partial(impact_of_removal, request=pb.PreviewRemovalRequest(seek=seek))
-        return await _unless_unknown(estimate, client)
+        return await removal_impact(client, seek=seek)
 
-    async def estimated(client: Client) -> list[pb.PolicyImpact]:
-        return [await impact_of(client, seek) for seek in seeks]
-
-    impacts = run(estimated)
+    impacts = _estimated(*(partial(impact_of, seek=seek) for seek in seeks))
     for seek, permit in zip(seeks, _confirm_losses(yes, impacts, "this seek"), strict=True):
         seek.MergeFrom(SeekRequest(**permit))
 
@@ -130,16 +126,7 @@ def confirm_seeks(yes: bool, seeks: Sequence[SeekRequest]) -> None:
 def confirm_pauses(yes: bool, pauses: Sequence[AlterSubscriptionRequest]) -> list[Permit]:
     """Says what limits do during the pauses, and asks for consent if they delete messages. That
     covers any number of messages, because the backlogs keep growing."""
-
-    async def estimated(client: Client) -> list[pb.PolicyImpact]:
-        impacts = []
-        for pause in pauses:
-            request = pb.PreviewAlterationRequest(subscription=pause)
-            estimate = partial(impact_of_alteration, request=request)
-            impacts.append(await _unless_unknown(estimate, client))
-        return impacts
-
-    impacts = run(estimated)
+    impacts = _estimated(*(partial(alteration_impact, subscription=pause) for pause in pauses))
     harmless = (impact for impact in impacts if not impact.may_delete_data)
     for text in dict.fromkeys(text for impact in harmless for text in impact.warnings):
         failures.warn(shown(text))
@@ -169,9 +156,8 @@ def confirm_removal(yes: bool, doing: str, question: str, **removal: Any) -> byt
     the request's `consent`. Raises click.Abort, click.UsageError or CommandFailed."""
     if yes:
         return b""
-    estimate = partial(impact_of_removal, request=pb.PreviewRemovalRequest(**removal))
     with preparing_question(yes, doing):
-        impact = run(partial(_unless_unknown, estimate))
+        (impact,) = _estimated(partial(removal_impact, **removal))
     for text in impact.warnings:
         failures.warn(shown(text))
     loss = described_loss(impact) if impact.may_delete_data else "deletes no messages"
@@ -197,24 +183,27 @@ def report_removal(**removal: Any) -> None:
     async def report(client: Client) -> None:
         with suppress(QuorumqError, TimeoutError):  # The deletion reports its own failure.
             async with asyncio.timeout(_REPORT_TIMEOUT_S):
-                impact = await impact_of_removal(client, pb.PreviewRemovalRequest(**removal))
+                impact = await removal_impact(client, **removal)
             if impact.may_delete_data:
                 failures.warn(shown_name(shown(f"this {described_loss(impact)}")))
 
     run(report)
 
 
-async def impact_of_removal(client: Client, request: pb.PreviewRemovalRequest) -> pb.PolicyImpact:
-    return (await client.policies._call(methods.PREVIEW_REMOVAL, request)).impact
-
-
-async def _unless_unknown(estimate: Estimator, client: Client) -> pb.PolicyImpact:
+def _estimated(*estimates: Estimator) -> list[pb.PolicyImpact]:
     """Turns a failed estimate into a possible loss. The change needs less, and may succeed."""
-    try:
-        return await estimate(client)
-    except _NO_ESTIMATE as error:
-        warning = f"what this change deletes is unknown: {error.message}"
-        return pb.PolicyImpact(may_delete_data=True, warnings=[warning])
+
+    async def unless_unknown(estimate: Estimator, client: Client) -> pb.PolicyImpact:
+        try:
+            return await estimate(client)
+        except _NO_ESTIMATE as error:
+            warning = f"what this change deletes is unknown: {error.message}"
+            return pb.PolicyImpact(may_delete_data=True, warnings=[warning])
+
+    async def all_of(client: Client) -> list[pb.PolicyImpact]:
+        return [await unless_unknown(estimate, client) for estimate in estimates]
+
+    return run(all_of)
 
 
 def warn_of_deletion(yes: bool, call: PlannedCall) -> None:

@@ -15,7 +15,7 @@ from node.cli.framework.impacts import (
     Permit,
     confirm_alteration,
     confirm_removal,
-    impact_of_removal,
+    removal_impact,
 )
 from node.cli.framework.listings import limit_option, limited
 from node.cli.framework.namespaces import listed_namespace_option, namespace_option
@@ -24,7 +24,7 @@ from node.cli.framework.session import change, current_output, options, run, yes
 from quorumq import Client, methods
 from quorumq.mqtt import MQTT_DIRECTIONS
 from quorumq.v1 import mqtt_pb2 as pb
-from quorumq.v1.policies_pb2 import PolicyImpact, PreviewRemovalRequest
+from quorumq.v1.policies_pb2 import PolicyImpact
 
 _PREVIEW_BYTES = 60
 _SESSION_COLUMNS = (
@@ -225,8 +225,7 @@ def _confirm_unsent(topic_filter: str, given: dict[str, Any], *, yes: bool) -> P
     async def estimate(client: Client) -> PolicyImpact:
         target = {name: given[name] for name in ("namespace", "topic", "exchange")}
         mapping = pb.MqttMapping(topic_filter=topic_filter, **target)
-        request = PreviewRemovalRequest(delete_mqtt_mapping={"mapping": mapping})
-        return await impact_of_removal(client, request)
+        return await removal_impact(client, delete_mqtt_mapping={"mapping": mapping})
 
     return confirm_alteration(yes, estimate)
 

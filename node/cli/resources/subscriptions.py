@@ -19,11 +19,11 @@ from node.cli.framework.controls import controls_column, controls_field
 from node.cli.framework.given_names import QUEUE_SUBSCRIPTION
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.impacts import (
+    alteration_impact,
     alteration_options,
     confirm_alteration,
     confirm_removal,
     confirm_seeks,
-    impact_of_alteration,
     report_removal,
     show_dry_run,
 )
@@ -42,7 +42,6 @@ from quorumq import Client, QuorumqError, Start, methods
 from quorumq.offsets import start_position
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import errors_pb2
-from quorumq.v1.policies_pb2 import PreviewAlterationRequest
 from quorumq.v1.queues_pb2 import ListOrder
 
 _LIST_COLUMNS = (
@@ -231,7 +230,7 @@ def alter(
         config=pb.SubscriptionConfig(**wanted),
         update_mask=FieldMask(paths=[*wanted, *reset]),
     )
-    estimate = partial(impact_of_alteration, request=PreviewAlterationRequest(subscription=request))
+    estimate = partial(alteration_impact, subscription=request)
     if dry_run:
         show_dry_run(estimate)
         return

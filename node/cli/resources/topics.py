@@ -15,10 +15,10 @@ from node.cli.framework import failures, option
 from node.cli.framework.configs import changes_given, config_option, reset_option, settings_given
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.impacts import (
+    alteration_impact,
     alteration_options,
     confirm_alteration,
     confirm_removal,
-    impact_of_alteration,
     preparing_question,
     report_removal,
     show_dry_run,
@@ -35,7 +35,6 @@ from node.store.metadata.topics.model import SHARED_TOPIC, is_short_name
 from quorumq import Client, methods
 from quorumq.offsets import Start
 from quorumq.v1 import admin_pb2 as pb
-from quorumq.v1.policies_pb2 import PreviewAlterationRequest
 from quorumq.v1.queues_pb2 import ListOrder
 
 _LIST_COLUMNS = (
@@ -272,7 +271,7 @@ def alter(
     request = pb.AlterTopicRequest(
         name=name, config=pb.TopicConfig(**wanted), update_mask=FieldMask(paths=[*wanted, *reset])
     )
-    estimate = partial(impact_of_alteration, request=PreviewAlterationRequest(topic=request))
+    estimate = partial(alteration_impact, topic=request)
     if dry_run:
         show_dry_run(estimate)
         return

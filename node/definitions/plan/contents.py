@@ -13,15 +13,15 @@ from quorumq.v1.policies_pb2 import PolicyImpact, PreviewRemovalRequest
 from quorumq.v1.queues_pb2 import DeleteQueueRequest
 
 
-async def deletion_impact(client: Client, **removal: Any) -> PolicyImpact:
-    """Previews a deletion, which is given as a field of PreviewRemovalRequest."""
+async def removal_impact(client: Client, **removal: Any) -> PolicyImpact:
+    """Previews a call, which is given as a field of PreviewRemovalRequest."""
     request = PreviewRemovalRequest(**removal)
     return (await client.admin._call(methods.PREVIEW_REMOVAL, request)).impact
 
 
 async def contents(client: Client, *queues: Resource) -> PolicyImpact:
     """Returns the impact of deleting all these queues."""
-    previews = [await deletion_impact(client, delete_queue=deletion_of(one)) for one in queues]
+    previews = [await removal_impact(client, delete_queue=deletion_of(one)) for one in queues]
     impact = PolicyImpact()
     add_up(impact, [resource for preview in previews for resource in preview.resources])
     return impact

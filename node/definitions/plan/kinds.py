@@ -18,7 +18,7 @@ from node.base.rpc.provisioning_methods import PUT_RESOURCE
 from node.definitions.parse import sections as s
 from node.definitions.parse.resource_forms import with_stored_spelling, write_queue
 from node.definitions.parse.resource_settings import merged_resource
-from node.definitions.plan.contents import contents, deletion_impact, deletion_of
+from node.definitions.plan.contents import contents, deletion_of, removal_impact
 from node.definitions.plan.planner import REFUSALS, Change, Conflict, Kind, Loss, loss_of, put
 from node.definitions.plan.settings import IsSelected
 from node.definitions.plan.state import ClusterState
@@ -86,7 +86,7 @@ class ResourceKind(Kind[Resource]):
                 await call(methods.DELETE_QUEUE, request)
 
         name = planned_call(request).WhichOneof("request") or ""  # A preview has the same field.
-        count = partial(deletion_impact, self.client, **{name: request})
+        count = partial(removal_impact, self.client, **{name: request})
         return Change("removed", delete, count=count, requests=[request], drops_storage=True)
 
 
@@ -210,7 +210,7 @@ class MappingKind(Kind[MqttMapping]):
         if not value.outbound_topic:
             return change
         deletion = mqtt_pb2.DeleteMqttMappingRequest(mapping=value)
-        count = partial(deletion_impact, self.client, delete_mqtt_mapping=deletion)
+        count = partial(removal_impact, self.client, delete_mqtt_mapping=deletion)
         return replace(change, count=count, drops_storage=True)
 
 

@@ -9,13 +9,11 @@ As in impact.py, an estimate collects *questions* for the leaders of partitions,
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
 from typing import NamedTuple
 
 from node.base.rpc.call import Deadline
 from node.base.work.pace import paced
 from node.delivery.dead_letters.targets import TargetFinder
-from node.messaging.policies.activation import add_activated_topic
 from node.messaging.policies.advice import target_warning
 from node.messaging.policies.impact import SHARED_QUESTIONS_MAX, ImpactEstimator
 from node.messaging.policies.impact_estimate import Estimate
@@ -79,9 +77,7 @@ class ArrivalEstimator:
             if not _may_remove_more(*map(matching.policies_of, (self._catalog, old))):
                 return pb.PolicyImpact()
         estimate = self._begin(old, activates_copies=True)
-        add_topic = (
-            partial(add_activated_topic, estimate) if expected is None else estimate.add_topic
-        )
+        add_topic = estimate.add_activated_topic if expected is None else estimate.add_topic
         listing_deadline = Deadline(deadline.left_s() / 2)  # The other half is for the leaders.
         unexamined_topics = count
         shared_questions = 0

@@ -19,11 +19,8 @@ from node.base.records.batches import records_of
 from node.base.records.compression import COMPRESSED
 from node.base.records.headers import with_headers
 from node.base.records.ingest import FEATURES
-from node.base.work.budget import WorkBudget
 from node.base.work.steps import Steps, slices
 from node.delivery.dead_letters.conversion import death_reason
-from node.delivery.dead_letters.reading import next_batch
-from node.delivery.queue.scheduling.batch_reader import BatchCache, BatchReader
 from node.delivery.queue.scheduling.delay import wall_times_ms
 from node.delivery.queue.scheduling.expiry import declared_expiries_ms
 from node.delivery.queue.scheduling.terms import priorities_of
@@ -116,37 +113,32 @@ class BacklogScan:
         for messages in self.removed[setting]:
             yield from self._list(messages, reason)
 
-    def list_kept(self) -> Steps[None]:
-        """Adds the dead letters that the queue keeps for lack of a target to `letters`."""
-        for row in list(self.queue.kept_letters.values()):
+    def list_waiting(self) -> Steps[None]:
+        """Adds the dead letters that have not left the queue to `letters`."""
+        for row in [*self.queue.dead_letters.values(), *self.queue.kept_letters.values()]:
             reason = death_reason(row, self.settings)
             for batch in self._batches(row.base_offset, row.base_offset + row.bits.bit_length()):
                 bits = row.bits << max(0, row.base_offset - batch.base_offset)
                 bits >>= max(0, batch.base_offset - row.base_offset)
                 bits &= range_bits(0, batch.record_count)
-                yield from self._list(Messages(batch, bits), reason)
+                yield from self._list(Messages(batch, bits), reason, row.headers)
 
-    def _list(self, messages: Messages, reason: DeathReason) -> Steps[None]:
-        if messages.bits and self._letters_bytes <= _LETTERS_BYTES_MAX:
-            for record in (yield from self._read(messages)):
-                if self._letters_bytes <= _LETTERS_BYTES_MAX:
-                    self._add_letter(record, reason)
-                yield
-        yield
-
-    def list_waiting(self) -> Steps[None]:
-        """Adds the dead letters that still wait for their target to `letters`."""
-        waiting = self.queue.dead_letters
-        numbers = range(waiting.first_number, waiting.next_number)
-        reader = BatchReader(self._store, WorkBudget(), BatchCache())
-        while batch := next_batch(reader, waiting.values(), numbers, None):
-            numbers = range(batch[-1].number + 1, numbers.stop)
-            for letter in batch:
-                record = with_headers(letter.data, letter.row.headers)
-                self._add_letter(record, death_reason(letter.row, self.settings))
-                if self._letters_bytes > _LETTERS_BYTES_MAX:
-                    return
-                yield
+    def _list(self, messages: Messages, reason: DeathReason, headers: bytes = b"") -> Steps[None]:
+        """No exchange or filter reads a body, so that is left out."""
+        if self._letters_bytes > _LETTERS_BYTES_MAX:
+            return
+        for record in (yield from self._read(messages)):
+            body_bytes = len(record.value)
+            record.ClearField("value")
+            data = with_headers(record.SerializeToString(), headers).SerializeToString()
+            if (letters := self.letters.get((data, reason))) is None:
+                letters = self.letters[data, reason] = ExpectedLetters(record=data, reason=reason)
+                self._letters_bytes += _LETTER_OVERHEAD_BYTES + len(data)
+            letters.count += 1
+            letters.body_bytes += body_bytes
+            if self._letters_bytes > _LETTERS_BYTES_MAX:
+                return
+            yield
 
     def _batches(self, offset: int, end: int) -> Iterator[RecordRow]:
         while offset < end:
@@ -235,17 +227,6 @@ class BacklogScan:
                 records.append(Record.FromString(encoded[index]))
             yield
         return records
-
-    def _add_letter(self, record: Record, reason: DeathReason) -> None:
-        """No exchange or filter reads a body, so that is left out."""
-        body_bytes = len(record.value)
-        record.ClearField("value")
-        data = record.SerializeToString()
-        if (letters := self.letters.get((data, reason))) is None:
-            letters = self.letters[data, reason] = ExpectedLetters(record=data, reason=reason)
-            self._letters_bytes += _LETTER_OVERHEAD_BYTES + len(data)
-        letters.count += 1
-        letters.body_bytes += body_bytes
 
 
 def _excluding_filter(filters: SubscriptionConfig | QueueSettings, record: Record) -> Steps[str]:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import cached_property
 
 from node.messaging.policies.stricter import Values, plain_values
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.planned import PlannedCatalog
-from node.store.metadata.policies.matching import Matched, PolicySet, Subject, policies_of
+from node.store.metadata.policies.matching import Matched, Subject, policies_of
 from node.store.metadata.policies.precedence import Settings
 from node.store.metadata.policies.queues import (
     settings_with_policies,
@@ -30,8 +31,9 @@ class TopicVersion:
     subject: Subject | None  # the name and kind that policies match, if any can
     policies: Matched
 
+    @property
     def values(self) -> Values:
-        """Returns the effective values of the settings that a policy can set."""
+        """The effective values of the settings that a policy can set."""
         return plain_values(topic_values(self.row, self.subject, self.policies))
 
     def effective_settings(self) -> TopicSettings:
@@ -41,23 +43,21 @@ class TopicVersion:
 class QueueVersion:
     """A queue as the old or the new catalog has it."""
 
-    def __init__(self, catalog: TopicCatalog, policies: PolicySet, row: Subscription) -> None:
+    def __init__(self, catalog: TopicCatalog, row: Subscription) -> None:
         self._catalog = catalog
-        self._sources: Settings | None = None
         self.row = row
         self.subject = queue_subject(catalog, row)  # the name and kind that policies match, if any
-        self.policies = policies.matching(self.subject)
+        self.policies = policies_of(catalog).matching(self.subject)
         self.settings = settings_with_policies(catalog, row)  # what its leaders act on
 
+    @cached_property
     def values_with_sources(self) -> Settings:
-        """Returns the settings that a policy can set, each with the source of its value."""
-        if self._sources is None:
-            self._sources = subscription_values(self._catalog, self.row, self.policies)
-        return self._sources
+        """The settings that a policy can set, each with the source of its value."""
+        return subscription_values(self._catalog, self.row, self.policies)
 
+    @property
     def values(self) -> Values:
-        """Returns the effective values of the settings that a policy can set."""
-        return plain_values(self.values_with_sources())
+        return plain_values(self.values_with_sources)
 
 
 class Change:
@@ -79,13 +79,3 @@ class Change:
             TopicVersion(old, subject, self.old_policies.matching(subject)),
             TopicVersion(new, subject, self.new_policies.matching(subject)),
         )
-
-    def may_affect_queue(self, old: Subscription, new: Subscription) -> bool:
-        """Returns False for a queue that is not altered, and that no policy can match."""
-        return new != old or queue_subject(self.new, new) is not None
-
-    def old_queue(self, row: Subscription) -> QueueVersion:
-        return QueueVersion(self.old, self.old_policies, row)
-
-    def new_queue(self, row: Subscription) -> QueueVersion:
-        return QueueVersion(self.new, self.new_policies, row)

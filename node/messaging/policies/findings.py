@@ -46,20 +46,20 @@ class Findings:
         self._report.warn_of_skipped(type_warnings(self._change.changed_policies, subject))
 
     def describe_topic(self, old: TopicVersion, new: TopicVersion) -> None:
-        values = new.values()
+        values = new.values
         warnings = topic_warnings(self._change.new, new.row, new.subject, new.policies)
         self._report.warn_of_skipped(warnings)
         if new.subject and _skips_tiering(new.policies, values):
             self._report.untiered.append(new.subject.name)
-        if old.values() != values:
+        if old.values != values:
             self._report.impact.changed_topics += 1
 
     def describe_queue(self, topic: Topic, old: QueueVersion, new: QueueVersion) -> None:
         namespace = namespace_of(topic.name)
-        old_values = old.values()
-        new_values = new.values()
+        old_values = old.values
+        new_values = new.values
         self._report.warn_of_skipped(queue_warnings(self._change.new, new.row, new.policies))
-        self._report.warn_of_skipped(strategy_warnings(new.values_with_sources()))
+        self._report.warn_of_skipped(strategy_warnings(new.values_with_sources))
         if "dead_letter_exchange" in old_values and "dead_letter_exchange" not in new_values:
             self._check_lost_exchange(topic, new)
         new_route = dead_letter_route(new.settings)

@@ -21,6 +21,7 @@ from node.base.rpc.fan_out import ask_all
 from node.base.work.budget import WorkBudget
 from node.base.work.pace import paced
 from node.delivery.dead_letters.check import DeadLetterCheck
+from node.delivery.dead_letters.targets import TargetFinder
 from node.delivery.queue.leader.leader_link import FindQueue
 from node.messaging.policies import losses
 from node.messaging.policies.exclusive_queues import add_exclusive_queue
@@ -109,7 +110,12 @@ class ImpactEstimator:
     async def _await_arrivals(self, estimate: Estimate, deadline: Deadline) -> None:
         """Lets the dead letters that are on their way reach the queues and topics that get less
         room, so that they are counted there. Those that take longer are counted at their source."""
-        senders = await estimate.letters_in_transit.endangered_sources()
+        finder = TargetFinder(estimate.new)
+        senders = [
+            (topic, row)
+            async for topic, row in paced(estimate.senders if estimate.shrinking else ())
+            if not estimate.shrinking.isdisjoint(finder.targets_of(row))
+        ]
         dedicated = [one for one in senders if not one[0].is_shared]
         senders = dedicated + [one for one in senders if one[0].is_shared][:SHARED_QUESTIONS_MAX]
         answers = await ask_all(
@@ -118,7 +124,9 @@ class ImpactEstimator:
         )
         for (topic, row), have_left in zip(senders, answers, strict=True):
             if have_left is not True:
-                estimate.letters_in_transit.ask_for_waiting_letters(topic, row)
+                request = estimate.questions.request_of(topic, row)
+                request.drops_dead_letters = True  # Only then does a leader count them.
+                estimate.questions.ask(topic, row, request)
 
     async def _add_namespace(
         self, estimate: Estimate, namespace: str, examined: set[int], deadline: Deadline

@@ -25,13 +25,14 @@ from node.base.work.pace import paced
 from node.messaging.policies import stricter
 from node.messaging.policies.change import Change, QueueVersion, TopicVersion
 from node.messaging.policies.findings import Findings
-from node.messaging.policies.letters_in_transit import LettersInTransit
 from node.messaging.policies.pause_losses import PauseLosses
 from node.messaging.policies.questions import Questions
 from node.messaging.policies.report import ImpactReport
 from node.messaging.policies.route_changes import Route, RouteChanges
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.planned import PlannedCatalog
+from node.store.metadata.policies.queues import strategy_warnings
+from node.store.metadata.policies.subjects import owning_queue, queue_subject
 from node.store.metadata.policies.topics import alternates_of
 from node.store.metadata.protection import subscription_protection
 from node.store.metadata.topics.model import Subscription, Topic, namespace_of
@@ -75,9 +76,9 @@ class Estimate:
         self.route_changes = RouteChanges(old, new, self.report)
         # This writes to the report what needs no leader: counts and warnings.
         self.findings = Findings(self.change, self.report, self.route_changes, self.questions)
-        # Dead letters that are on their way to a queue can exceed its new limit too. This collects
-        # the senders of dead letters and the topics that get less room, for impact.py to match.
-        self.letters_in_transit = LettersInTransit(new, self.questions)
+        # Dead letters that are on their way to a queue can exceed its new limit too.
+        self.senders: list[tuple[Topic, Subscription]] = []  # the queues that send dead letters
+        self.shrinking: set[str] = set()  # the topics that get less room, or whose queues do
         self._pause_losses = PauseLosses(self.change, self.report, self.questions)
 
     async def add_topic(self, old_topic: Topic) -> None:
@@ -92,10 +93,10 @@ class Estimate:
         # `paced` lets other work run in between, since a topic can have very many queues.
         async for old_row in paced(self.old.queues_of(old_topic.number)):
             new_row = self.new.subscription(old_row.number)
-            if new_row is not None and self.change.may_affect_queue(old_row, new_row):
-                old_queue = self.change.old_queue(old_row)
-                new_queue = self.change.new_queue(new_row)
-                self._compare_queue(old_topic, old_queue, new_queue)
+            # No policy matches a queue without a subject.
+            if new_row and (new_row != old_row or queue_subject(self.new, new_row)):
+                old_queue = QueueVersion(self.old, old_row)
+                self._compare_queue(old_topic, old_queue, QueueVersion(self.new, new_row))
 
     def _compare_topic(self, old: TopicVersion, new: TopicVersion) -> None:
         self.findings.warn_of_skipping_policies(new.subject)
@@ -103,20 +104,18 @@ class Estimate:
             return
         self.findings.describe_topic(old, new)
 
-        request = stricter.retention_request(old.values(), new.values())
+        request = stricter.retention_request(old.values, new.values)
         stricter.set_kept_backlog(request, old.effective_settings(), new.effective_settings())
         stricter.set_cleanup(request, settings_of(old.row), settings_of(new.row))
-        has_less_room = request.limits.retention_bytes > 0  # It is set only if it is stricter.
-        if has_less_room:
-            self.letters_in_transit.add_shrinking(old.row)
+        if request.limits.retention_bytes:  # It is set only if it is stricter.
+            self.shrinking.add(old.row.name)
         self.questions.ask(old.row, subscription=None, request=request)
 
     def _compare_queue(self, topic: Topic, old: QueueVersion, new: QueueVersion) -> None:
         """A queue loses messages through a stricter limit or filter. It can also lose the dead
         letters that still wait to leave it, if their route changes."""
-        sends_dead_letters = new.settings.keeps_dead_letters
-        if sends_dead_letters:  # Even an unchanged queue may send them to a changed one.
-            self.letters_in_transit.add_source(topic, new.row)
+        if new.settings.keeps_dead_letters:  # An unchanged queue may send them to a changed one.
+            self.senders.append((topic, new.row))
         may_lose_letters = self.route_changes.affects_waiting_letters(
             namespace_of(topic.name), old.settings, new.settings
         )
@@ -124,15 +123,15 @@ class Estimate:
             return
         self.findings.describe_queue(topic, old, new)
 
-        request = stricter.queue_request(old.values(), new.values())
+        request = stricter.queue_request(old.values, new.values)
         stricter.set_ttl(request, old.settings.rules, new.settings.rules, self.change.now_ms)
         stricter.set_filters(request, old.settings, new.settings)
         if subscription_protection(self.new, new.row):
             request.limits.ClearField("idle_expiry_ms")
         request.drops_dead_letters = may_lose_letters
         self._pause_losses.add(topic, old, new, request)
-        if stricter.has_less_room(old.values(), new.values()):
-            self.letters_in_transit.add_shrinking(topic)
+        if stricter.has_less_room(old.values, new.values):
+            self.shrinking.add(topic.name)
         self.questions.ask(topic, new.row, request)
 
     def add_stream(self, new_row: Subscription) -> None:
@@ -144,21 +143,43 @@ class Estimate:
             request = PartitionImpactRequest(limits={"idle_expiry_ms": expiry_ms})
             self.questions.ask(topic, new_row, request)
 
+    async def add_activated_topic(self, topic: Topic) -> None:
+        """Nothing has been removed from a restored or mirrored topic so far. Every limit therefore
+        counts as new, and so does the deadline of each message."""
+        _, version = self.change.topic_versions(topic, topic)
+        self.report.impact.changed_topics += bool(version.values)
+        request = stricter.retention_request({}, version.values)
+        settings = version.effective_settings()
+        stricter.set_kept_backlog(request, settings, settings)
+        request.counts_deadlines = not owning_queue(self.old, topic)  # Its queue would count them.
+        self.questions.ask(topic, None, request)
+        async for listed in paced(self.new.queues_of(topic.number)):
+            row = self.new.subscription(listed.number)  # It may have changed during a pause.
+            if row is None or (queue := QueueVersion(self.new, row)).subject is None:
+                continue
+            self.report.warn_of_skipped(strategy_warnings(queue.values_with_sources))
+            self.findings.describe_queue_values(namespace_of(topic.name), {}, queue.values)
+            request = self._request_for_all_limits(queue)
+            request.counts_deadlines = True
+            request.drops_dead_letters = queue.settings.keeps_dead_letters  # They begin to move.
+            self.questions.ask(topic, row, request)
+
     def add_first_subscription(self, topic: Topic, row: Subscription) -> None:
         """A topic that deletes consumed records loses those that its only subscription skips."""
-        queue = self.change.new_queue(row)
-        request = stricter.queue_request({}, queue.values() if queue.subject else {})
+        queue = QueueVersion(self.new, row)
+        request = self._request_for_all_limits(queue)
         request.limits.ClearField("idle_expiry_ms")
-        stricter.set_ttl(request, None, queue.settings.rules, self.change.now_ms)
         stricter.set_filters(request, queue_settings(b""), queue.settings)
         start = StartPosition.FromString(row.start)
-        if (
-            request.limits.ByteSize()
-            or request.HasField("filters")
-            or not start.HasField("earliest")
-        ):
+        has_limits = request.limits.ByteSize() or request.HasField("filters")
+        if has_limits or not start.HasField("earliest"):
             request.first_start.CopyFrom(start)
             self.questions.ask(topic, None, request)
+
+    def _request_for_all_limits(self, queue: QueueVersion) -> PartitionImpactRequest:
+        request = stricter.queue_request({}, queue.values)
+        stricter.set_ttl(request, None, queue.settings.rules, self.change.now_ms)
+        return request
 
     def add_exchange(self, namespace: str, name: str) -> None:
         """Compares where an exchange sends the messages that it cannot route."""

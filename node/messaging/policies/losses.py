@@ -179,7 +179,6 @@ def _upper_bounds(limits: QueueRules, pending: int, aged: int) -> dict[str, int]
 def _list_letters(scan: BacklogScan, request: PartitionImpactRequest) -> Steps[None]:
     if request.drops_dead_letters:
         yield from scan.list_waiting()
-        yield from scan.list_kept()
     for setting in scan.removed:
         if _dead_letters(request, setting):
             yield from scan.list_removed(setting)

@@ -119,7 +119,7 @@ class ProtectedLosses:
             loss = PolicyImpact()
             add_up(loss, [resource])
             is_endangered = key in estimate.report.endangered and resource.dead_lettered_messages
-            if protection and (loss.may_delete_data or resource.is_partial or is_endangered):
+            if protection and (loss.may_delete_data or is_endangered):
                 if not (may_name(protection.topic) and may_name(topic.name)):
                     text = "this change would delete messages of a protected queue"
                     raise protection_refusal(text)

@@ -54,7 +54,6 @@ class ImpactReport:
         resource = self.resources[key]
         resource.expires &= answer.expires  # A queue expires only if all partitions agree.
         resource.is_incomplete |= answer.is_incomplete
-        resource.is_partial |= answer.is_partial
         resource.is_upper_bound |= answer.is_upper_bound
         resource.settings[:] = sorted({*resource.settings, *answer.settings})
         # It is unknown which messages are held, so those that would be kept are taken first.
@@ -75,7 +74,7 @@ class ImpactReport:
             may_lose = resource.expires or resource.deleted_messages
             if not may_lose and "idle_expiry_ms" in resource.settings:
                 resource.settings.remove("idle_expiry_ms")
-            if resource.settings or resource.is_incomplete or resource.is_partial:
+            if resource.settings or resource.is_incomplete:
                 affected[key] = resource
         return affected
 

@@ -1,8 +1,7 @@
 """A node of the release gets what it expects from the leader of a partition that is upgraded."""
 
-from node.cli.framework.impacts import impact_of_alteration
+from node.cli.framework.impacts import alteration_impact
 from quorumq import connect
-from quorumq.v1.policies_pb2 import PreviewAlterationRequest
 from tests.integration.watching import in_sync
 from tests.simulation.consume.move_harness import backlog, finished, move_request
 
@@ -11,10 +10,8 @@ LEADERS = 2, 1  # by partition; the leader of the first coordinates a redrive
 
 
 async def _check_preview(old):
-    alteration = {"name": TOPIC, "config": {"compaction": True}}
-    request = PreviewAlterationRequest(topic=alteration)
-    request.topic.update_mask.paths.append("compaction")
-    impact = await impact_of_alteration(old, request)
+    alteration = {"name": TOPIC, "config": {"compaction": True}, "update_mask": {"paths": ["compaction"]}}
+    impact = await alteration_impact(old, topic=alteration)
     assert not impact.incomplete_resources, impact
 
 
