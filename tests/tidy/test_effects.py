@@ -10,6 +10,7 @@ from node.api.consent import descriptions
 ROOT = Path(__file__).parents[2]
 LISTS = (
     descriptions.DESCRIBED.keys(),
+    descriptions.PLAIN.keys(),
     descriptions.REMOVE_NOTHING,
     descriptions.CHECKED_AS_COMMANDS,
     descriptions.REMOVE_UNPROTECTED,

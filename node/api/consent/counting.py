@@ -88,7 +88,10 @@ class RemovalCounter:
         if queue is None and part.resource.scope is Scope.QUEUE:
             raise RequestRefused("SUBSCRIPTION_NOT_FOUND", "there is no such queue")
         if queue is not None and queue.is_exclusive:
-            return await _count_exclusive(queue, part.records, call)
+            held = await count_exclusive(queue, part.records, call)
+            line = ResourceImpact(queue=queue.name, deleted_messages=held)
+            line.is_incomplete = held is None
+            return RemovalCount(queue.storage_id, line)
         topic = queue.resource if queue else part.resource.topic
         if part.records is Records.STORED:
             count = await self._count_stored(topic, part, call)
@@ -147,16 +150,13 @@ class RemovalCounter:
         return count
 
 
-async def _count_exclusive(queue: QueueHandle, records: Records, call: Call) -> RemovalCount:
-    line = ResourceImpact(queue=queue.name)
+async def count_exclusive(queue: QueueHandle, records: Records, call: Call) -> int | None:
+    """Returns None if the node that has the queue does not answer."""
     info = await queue.describe(call, renew=False)
     if info is None or not info.HasField("ready_messages"):
-        line.is_incomplete = True
-    else:
-        line.deleted_messages = info.ready_messages
-        if Records.LEASED in records:
-            line.deleted_messages += info.delayed_messages + info.unacknowledged_messages
-    return RemovalCount(queue.storage_id, line)
+        return None
+    others = info.delayed_messages + info.unacknowledged_messages
+    return info.ready_messages + (others if Records.LEASED in records else 0)
 
 
 def impact_of(counts: Iterable[RemovalCount]) -> PolicyImpact:

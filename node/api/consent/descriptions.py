@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Iterable, Iterator, Mapping
 from copy import deepcopy
 from dataclasses import dataclass, replace
-from types import MethodType
+from functools import partial
 from typing import Any
 
 from google.protobuf.message import Message
@@ -74,6 +74,20 @@ REMOVE_UNPROTECTED = frozenset(
         *("EndRestore", "EndSharedRestore", "RemoveNode", "RecoverPartition", "DeleteSetAside"),
     )
 )
+# These act on the resources that their request names, and on no others.
+PLAIN = {
+    "DeleteTopic": (Kind.DELETES, Records.STORED),
+    "DeleteSubscription": (Kind.DELETES, Records.ALL),
+    "DeleteConsumerGroup": (Kind.DELETES, Records.ALL),
+    "DeleteGroup": (Kind.DELETES, Records.ALL),
+    "DeleteShareGroupOffsets": (Kind.DELETES, Records.ALL),
+    # README.md says where the protection of these is checked.
+    "RenameTopic": (Kind.DELETES, Records.UNCOUNTED),
+    "OffsetDelete": (Kind.DELETES, Records.UNCOUNTED),
+    "ResetOffsets": (Kind.SEEKS, Records.UNCOUNTED),
+    "AlterShareGroupOffsets": (Kind.SEEKS, Records.UNCOUNTED),
+    "UpdateQueue": (Kind.ALTERS, Records.UNCOUNTED),
+}
 
 
 @dataclass(eq=False, repr=False)
@@ -92,8 +106,10 @@ class Descriptions:
 
     def of(self, operation: str) -> Describe:
         """Raises KeyError for an operation that this module does not list."""
+        if operation in PLAIN:
+            return partial(self._plain, *PLAIN[operation])
         is_exempt = operation in _WITHOUT_DESCRIPTION
-        return _no_effect if is_exempt else MethodType(DESCRIBED[operation], self)
+        return _no_effect if is_exempt else partial(DESCRIBED[operation], self)
 
     async def _named(
         self, request: Message, context: RequestContext, *, is_fresh: bool = False
@@ -109,13 +125,20 @@ class Descriptions:
             await self._access.fresh(Deadline.of(context))
         return named
 
+    async def _plain(
+        self, kind: Kind, records: Records, request: Message, context: RequestContext
+    ) -> Effect:
+        if isinstance(request, pb.DeleteConsumerGroupRequest):
+            wanted = pb.DescribeConsumerGroupRequest(name=request.name)
+            group = (await self.admin.groups.describe_group(wanted, context)).group
+            request = AuditedObject(name=group.subscription, topics=group.topics)
+        if isinstance(request, AuditedObject):  # a Kafka group, with a subscription in each topic
+            subscriptions = (part_of_topic(topic, request.name) for topic in request.topics)
+            return Effect(kind, [Part(one, records) for one in subscriptions])
+        named = await self._named(request, context)
+        return Effect(kind, [Part(named, records)], warnings=self._ended_schedules(named))
+
     # --- deletions -------------------------------------------------------------------------------
-
-    async def topic_deletion(self, request: Message, context: RequestContext) -> Effect:
-        return self._deletion(Part(await self._named(request, context), Records.STORED))
-
-    async def subscription_deletion(self, request: Message, context: RequestContext) -> Effect:
-        return self._deletion(Part(await self._named(request, context, is_fresh=True), Records.ALL))
 
     async def queue_deletion(self, request: Message, context: RequestContext) -> Effect:
         named = await self._named(request, context)
@@ -127,10 +150,8 @@ class Descriptions:
         topic = row and self.queues.declarations.topic_deleted_with(row)
         if topic and not settings_of(topic).retention_consumed:
             records |= Records.STORED
-        return self._deletion(Part(named, records, queue=queue))
-
-    def _deletion(self, part: Part) -> Effect:
-        return Effect(Kind.DELETES, [part], warnings=self._ended_schedules(part.resource))
+        part = Part(named, records, queue=queue)
+        return Effect(Kind.DELETES, [part], warnings=self._ended_schedules(named))
 
     def _ended_schedules(self, named: EventResource) -> Iterator[str]:
         """Yields a warning if schedules are deleted with the resource. Only a preview reads it."""
@@ -148,11 +169,7 @@ class Descriptions:
         elif ended:
             yield f"{ended:,} schedules that publish to it are deleted too"
 
-    async def renaming(self, request: Message, context: RequestContext) -> Effect:
-        """The catalog decides whether the topic with the new name is deleted, and protects it."""
-        return Effect(Kind.DELETES, [Part(await self._named(request, context))])
-
-    # --- purges and seeks ------------------------------------------------------------------------
+    # --- purges, seeks, moves --------------------------------------------------------------------
 
     async def queue_purge(self, request: PurgeQueueRequest, context: RequestContext) -> Effect:
         named = await self._named(request, context)
@@ -208,27 +225,6 @@ class Descriptions:
             needs_consent=any(start.WhichOneof("at") not in plain for start in starts.values()),
             resolved=resolved,
         )
-
-    # --- Kafka groups, which have a subscription in each topic -----------------------------------
-
-    async def group_deletion(
-        self, request: AuditedObject | pb.DeleteConsumerGroupRequest, context: RequestContext
-    ) -> Effect:
-        if isinstance(request, pb.DeleteConsumerGroupRequest):
-            named = pb.DescribeConsumerGroupRequest(name=request.name)
-            group = (await self.admin.groups.describe_group(named, context)).group
-            request = AuditedObject(name=group.subscription, topics=group.topics)
-        return Effect(Kind.DELETES, _parts_of_group(request, Records.ALL))
-
-    # Kafka answers these two for each partition, so the protection is checked as each is changed.
-
-    async def offset_deletion(self, request: AuditedObject, _context: RequestContext) -> Effect:
-        return Effect(Kind.DELETES, _parts_of_group(request, Records.UNCOUNTED))
-
-    async def offset_reset(self, request: AuditedObject, _context: RequestContext) -> Effect:
-        return Effect(Kind.SEEKS, _parts_of_group(request, Records.UNCOUNTED))
-
-    # --- redrives and moves ----------------------------------------------------------------------
 
     async def redrive(self, request: pb.RedriveRequest, context: RequestContext) -> Effect:
         """A destination loses nothing, because the operation stops at its limits."""
@@ -297,10 +293,6 @@ class Descriptions:
         planned = await self.admin.subscriptions.planned_subscription(request, context)
         return self._alteration(await self._named(request, context), planned)
 
-    async def queue_update(self, request: Message, context: RequestContext) -> Effect:
-        """The new settings are known only as a command, which ProtectedLosses sees."""
-        return Effect(Kind.ALTERS, [Part(await self._named(request, context))])
-
     async def declaration(self, request: Message, context: RequestContext) -> Effect:
         """A repeated declaration can change only the queue's own policy."""
         if not (isinstance(request, DeclareQueueRequest) and request.HasField("policy")):
@@ -333,23 +325,14 @@ class Descriptions:
 
 
 DESCRIBED: Mapping[str, Any] = {
-    "DeleteTopic": Descriptions.topic_deletion,
-    "DeleteSubscription": Descriptions.subscription_deletion,
     "DeleteQueue": Descriptions.queue_deletion,
     "DeleteExclusiveQueue": Descriptions.queue_deletion,
     "DeleteMqttSession": Descriptions.queue_deletion,
-    "RenameTopic": Descriptions.renaming,
     "PurgeQueue": Descriptions.queue_purge,
     "Purge": Descriptions.purge,
     "CancelRecords": Descriptions.cancellation,
     "DeleteRecords": Descriptions.record_deletion,
     "Seek": Descriptions.seek,
-    "DeleteConsumerGroup": Descriptions.group_deletion,
-    "DeleteGroup": Descriptions.group_deletion,
-    "DeleteShareGroupOffsets": Descriptions.group_deletion,
-    "OffsetDelete": Descriptions.offset_deletion,
-    "ResetOffsets": Descriptions.offset_reset,
-    "AlterShareGroupOffsets": Descriptions.offset_reset,
     "Redrive": Descriptions.redrive,
     "PurgeDeadLetters": Descriptions.redrive,
     "DeleteRetainedMessages": Descriptions.retained_deletion,
@@ -357,16 +340,11 @@ DESCRIBED: Mapping[str, Any] = {
     "DeleteMqttMapping": Descriptions.mapping_change,
     "AlterTopic": Descriptions.topic_alteration,
     "AlterSubscription": Descriptions.subscription_alteration,
-    "UpdateQueue": Descriptions.queue_update,
     "DeclareQueue": Descriptions.declaration,
     "SetPolicy": Descriptions.policy_change,
     "DeletePolicy": Descriptions.policy_change,
 }
 _WITHOUT_DESCRIPTION = REMOVE_NOTHING | CHECKED_AS_COMMANDS | REMOVE_UNPROTECTED
-
-
-def _parts_of_group(group: AuditedObject, records: Records) -> list[Part]:
-    return [Part(part_of_topic(topic, group.name), records) for topic in group.topics]
 
 
 async def _no_effect(_request: object, _context: object) -> Effect:

@@ -13,7 +13,8 @@ from typing import Any
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
-from node.api.consent.effects import Effect, Kind
+from node.api.consent.counting import count_exclusive
+from node.api.consent.effects import Effect, Kind, Part
 from node.api.context import RequestContext
 from node.api.events.requests import find_target
 from node.base.rpc.call import Deadline
@@ -95,8 +96,6 @@ class ChangeEvents:
     def __init__(self, access: CatalogAccess, log: EventLog) -> None:
         self.log = log
         self._access = access
-        # Counts the messages of an exclusive queue, given its key.
-        self.count_exclusive: Callable[[str], Awaitable[int | None]] | None = None
 
     async def observe[R](
         self,
@@ -109,8 +108,8 @@ class ChangeEvents:
         """Runs an authorized operation, whose name and request are those of the audit log."""
         # The response to a purge has one count for all its queues.
         parts = effect.parts[:1] if effect.kind is Kind.PURGES else effect.parts
-        look = partial(self._before, operation, effect.kind)
-        states_before = await ask_each([part.resource for part in parts], look) if parts else []
+        look = partial(self._before, operation, effect.kind, context)
+        states_before = await ask_each(parts, look) if parts else []
         is_lifting = self._lifts_protection(request, context)
         caller = caller_of(context)  # The connection may have closed by the end.
         try:
@@ -145,13 +144,15 @@ class ChangeEvents:
         policies = policies_of(self._access.catalog).policies
         return any(policy_key(old) == key and lifts_protection(old, new) for old in policies)
 
-    async def _before(self, operation: str, kind: Kind, named: EventResource) -> _Before:
-        if (target := find_target(self._access.catalog, named)) is None:
-            held = None
-            if self.count_exclusive and kind is Kind.DELETES:
-                held = await self.count_exclusive(named.topic)
-            count = None if held is None else MessageCount(remaining=held)
-            return _Before(kind, StoredEvent(operation, named), count=count)
+    async def _before(
+        self, operation: str, kind: Kind, context: RequestContext, part: Part
+    ) -> _Before:
+        if (target := find_target(self._access.catalog, part.resource)) is None:
+            count = None
+            if part.queue and part.queue.is_exclusive and kind is Kind.DELETES:
+                held = await count_exclusive(part.queue, part.records, context)
+                count = None if held is None else MessageCount(remaining=held)
+            return _Before(kind, StoredEvent(operation, part.resource), count=count)
         count = await self.log.count(target) if kind in (Kind.DELETES, Kind.SEEKS) else None
         return _Before(kind, target.event(operation), target, count)
 

@@ -66,7 +66,6 @@ class NamedQueueApi:
         self._service = service
         self._held_space = held_space  # None in an API whose protocols cannot purge
         self._admission = admission
-        admission.changes.count_exclusive = service.count_exclusive
         self._members = MemberQueues(service, admission.catalog)
         self.is_surveyed = partial(is_surveyed, admission.catalog)
         self.review_exchange = service.review_exchange

@@ -202,8 +202,18 @@ class GroupCommits:
             epoch = leader_epoch_of(stored)
             return CommittedOffset(stored.offset, stored.metadata, is_stable, epoch)
 
+        async def read_or_first(name: PartitionName) -> CommittedOffset:
+            """Without an offset, a client starts at the end by default, and then commits that."""
+            committed = await read(name)
+            is_needed = committed == no_offset and name not in conflicts
+            is_protected = is_needed and self._offsets.backlog_protection(group.key, name[0])
+            if is_protected and not self.unwritable_partitions([name]):
+                first = await self._offsets.first_offset(self._raft_group_id(name), deadline)
+                return CommittedOffset(first)
+            return committed
+
         offsets = {}
-        answers = await ask_all(names, read, comes_last=self._lacks_leader)
+        answers = await ask_all(names, read_or_first, comes_last=self._lacks_leader)
         for name, answer in zip(names, answers, strict=True):
             if isinstance(answer, RequestRefused):
                 if answer.reason != "TOPIC_NOT_FOUND":

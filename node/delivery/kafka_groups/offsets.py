@@ -31,6 +31,7 @@ from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.objects.group_holds import OFFSET_RETENTION_MS
 from node.store.metadata.partition_router import PartitionRouter, propose
 from node.store.metadata.protection import Protection, subscription_protection
+from node.store.metadata.protection_checks import backlog_protection
 from node.store.metadata.read_only import stored_id
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics import subscription_settings
@@ -82,13 +83,27 @@ class GroupOffsets:
         )
 
     def protections(self, group_key: str, topic_names: Iterable[str]) -> dict[str, Protection]:
-        """Returns the protection of those of a group's subscriptions that have one, by topic."""
+        """Returns the protection of those of a group's subscriptions that have one, by topic. A
+        missing one has it too if the topic would delete what a new one skips."""
         found = {}
         for topic in filter(None, map(self._catalog.topic_by_name, sorted(topic_names))):
             row = self._catalog.subscription_by_name(topic.number, group_key)
-            if row and (protection := subscription_protection(self._catalog, row)):
+            if row is None:
+                protection = backlog_protection(self._catalog, topic)
+            else:
+                protection = subscription_protection(self._catalog, row)
+            if protection:
                 found[topic.name] = protection
         return found
+
+    def backlog_protection(self, group_key: str, topic_name: str) -> Protection | None:
+        """Returns what protects a topic that deletes whatever this group skips."""
+        topic = self._catalog.topic_by_name(topic_name)
+        return backlog_protection(self._catalog, topic, group_key) if topic else None
+
+    async def first_offset(self, raft_group_id: int, deadline: Deadline) -> int:
+        answer = await self._router.ask(raft_group_id, self._read, GroupOffsetRequest(), deadline)
+        return answer.first_offset
 
     async def ensure(
         self, group_key: str, topic_name: str, deadline: Deadline
@@ -152,7 +167,9 @@ class GroupOffsets:
 
     async def _read_here(self, local: LocalReplica, request: GroupOffsetRequest) -> GroupOffset:
         await local.group.read_index()
-        return _offset_of(local, stored_id(self._catalog, local, request.subscription_id))
+        answer = _offset_of(local, stored_id(self._catalog, local, request.subscription_id))
+        answer.first_offset = local.store.machine.first_offset
+        return answer
 
     async def _write_here(self, local: LocalReplica, request: GroupOffsetRequest) -> GroupOffset:
         """Commits an offset, or stages it if the request has a transaction."""

@@ -10,7 +10,7 @@ from node.messaging.policies import stricter
 from node.messaging.policies.change import Change, QueueVersion, TopicVersion
 from node.messaging.policies.questions import Questions
 from node.messaging.policies.report import ImpactReport
-from node.messaging.policies.route_changes import Route, RouteChanges, dead_letter_route
+from node.messaging.policies.route_changes import RouteChanges, dead_letter_route
 from node.messaging.policies.stricter import Values
 from node.store.metadata.policies.exemptions import (
     queue_warnings,
@@ -76,11 +76,6 @@ class Findings:
         has_new_route = any(old.get(name) != new.get(name) for name in DEAD_LETTER_FIELDS)
         if has_new_route or stricter.queue_limits(old, new):
             self._routes.check_exchange(namespace, exchange, new.get("dead_letter_routing_key"))
-
-    def describe_exchange(self, namespace: str, name: str, alternates: Route) -> None:
-        """Counts an exchange whose unroutable messages get a new route."""
-        self._report.impact.changed_exchanges += 1
-        self._routes.note_new_route(f"{namespace} {name}", namespace, alternates)
 
     def _check_lost_exchange(self, topic: Topic, queue: QueueVersion) -> None:
         """Requires a confirmation if a queue loses its dead-letter exchange unexpectedly.

@@ -189,4 +189,5 @@ class Estimate:
             return
         alternates = alternates_of(self.new, new)
         if alternates != alternates_of(self.old, old):
-            self.findings.describe_exchange(namespace, name, Route(*alternates))
+            self.report.impact.changed_exchanges += 1
+            self.route_changes.note_new_route(f"{namespace} {name}", namespace, Route(*alternates))

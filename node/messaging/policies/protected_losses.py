@@ -9,7 +9,7 @@ cannot both lift the protection and delete.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
 from math import inf
@@ -129,7 +129,7 @@ class ProtectedLosses:
     async def _reached_by(self, planned: PlannedChange) -> AsyncIterator[Topic]:
         for topic in planned.catalog.altered_topics():
             yield topic
-        for namespace in planned.namespaces:
+        for namespace in sorted(planned.namespaces):
             if planned.catalog.changes_routes or self._needs_scan(planned.catalog, namespace):
                 for scan in (dedicated_topics, shared_topics):
                     async for topic in scan(self.catalog, namespace):
@@ -159,9 +159,8 @@ class ProtectedLosses:
     # --- catalog commands, which the calls of all protocols end in -------------------------------
 
     async def before(self, command: CatalogCommand, deadline: Deadline) -> None:
-        catalog = self.catalog
-        rows: list[object] = []
-        namespaces: list[str] = []
+        rows: Sequence[object] = ()
+        namespaces = set[str]()
         match command:
             case AlterTopic() | AlterSubscription():
                 rows = self._altered_rows(command)
@@ -171,15 +170,14 @@ class ProtectedLosses:
                 await self._check_creation(command.topic_id, command, deadline)
             case DeclareQueue() if command.put.topic_id:
                 await self._check_creation(command.put.topic_id, command.subscription, deadline)
-            case AddBindings() | PutExchange():
-                routes = (
-                    command.bindings if isinstance(command, AddBindings) else [command.exchange]
-                )
-                if await self._may_displace(routes):
-                    rows = list(routes)
-                    namespaces = sorted({row.namespace for row in routes})
+            case AddBindings() if await self._may_displace(command.bindings):
+                rows = command.bindings
+                namespaces = {binding.namespace for binding in command.bindings}
+            case PutExchange() if await self._may_displace([command.exchange]):
+                rows = [command.exchange]
+                namespaces = {command.exchange.namespace}
         if rows:
-            planned = PlannedChange(PlannedCatalog(catalog), self.wall_ms(), namespaces)
+            planned = PlannedChange(PlannedCatalog(self.catalog), self.wall_ms(), namespaces)
             for row in rows:
                 planned.catalog.put(row)
             await self.check(planned, deadline.half())

@@ -7,23 +7,24 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping
+from typing import Any
 
 from cluster.interfaces import CorruptEntry, CorruptRow
 from node.base.records.ingest import BatchRefused
 from node.log.compactor import pass_limits
+from node.partition.cleanup.due_trims import RetentionRules
 from node.partition.commands import Compact, EndCompaction, RecordsCompacted
-from node.partition.machine import PartitionMachine
-from node.partition.offset_bits import BLOCK_OFFSETS, range_bits
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica.compaction_pass import CompactionPass
+from node.store.replica.due_commands import count_due_records
 from node.store.replica.local import LocalReplica
 from node.store.replica.store import PartitionStore
 from node.v1.policies_pb2 import PartitionImpact, PartitionImpactRequest
 from quorumq.v1.admin_pb2 import TopicConfig
 
-COMPACTION_S_MAX = 2.0  # The result of a longer pass is replaced by an upper bound.
+COUNT_S_MAX = 2.0  # The result of a longer count is replaced by an upper bound.
 
 
 async def topic_losses(
@@ -41,71 +42,58 @@ async def topic_losses(
     # The consumed records of a queue may still be stored, but are no loss.
     first = max(machine.first_offset, consumed_end if settings.retention_consumed else 0)
 
+    present = RetentionRules(consumed_by=consumers if settings.retention_consumed else ())
     keeps_backlog = settings.is_set_to_keep_backlog
     if cleanup.HasField("retention_keeps_backlog"):
         keeps_backlog = cleanup.retention_keeps_backlog
-    ends = _retention_ends(store, request, keeps_backlog=keeps_backlog)
+    changes: dict[str, dict[str, Any]] = {}  # of the rules, by setting
+    if retention_ms := request.limits.retention_ms:
+        kept_for = [queue.subscription_id for queue in machine.queues if keeps_backlog]
+        cutoff_ms = store.stamp().wall_time_ms - retention_ms
+        changes["retention_ms"] = {"cutoff_ms": cutoff_ms, "kept_for": kept_for}
+    if request.limits.retention_bytes:
+        changes["retention_bytes"] = {"bytes_max": request.limits.retention_bytes}
     if cleanup.retention_consumed:
-        ends["retention_consumed"] = consumed_end
-    ends = {name: end for name, end in ends.items() if _count_trimmed(machine, first, end)}
-    end = max(ends.values(), default=first)
-    losses = PartitionImpact(settings=ends, deleted_messages=_count_trimmed(machine, first, end))
-    if ends:
-        losses.deleted_bytes = max(0, store.stored_bytes(first) - store.stored_bytes(end))
+        changes["retention_consumed"] = {"consumed_by": consumers}
 
-    if cleanup.retention_consumed:
-        count = _consumed_at_most(machine, consumers, end)
-        _add_scattered(losses, store, "retention_consumed", count, is_exact=len(consumers) == 1)
-    if cleanup.compaction:
-        count, is_exact = await _count_compacted(store, cleanup, end)
-        _add_scattered(losses, store, "compaction", count, is_exact=is_exact)
+    losses = PartitionImpact()
+    stored = machine.count_records(first)
+    try:
+        async with asyncio.timeout(COUNT_S_MAX):
+            await _add_trimmed(losses, store, present, changes, first)
+            if cleanup.compaction and (count := await _count_compacted(store, cleanup, first)):
+                losses.is_upper_bound = losses.deleted_messages > 0  # A record may count twice.
+                losses.settings.append("compaction")
+                losses.deleted_messages = min(stored, losses.deleted_messages + count)
+    except TimeoutError, CorruptRow, CorruptEntry, BatchRefused:  # Records may be offloaded.
+        causes = [*changes, "compaction"] if cleanup.compaction else list(changes)
+        losses = PartitionImpact(settings=causes, deleted_messages=stored, is_upper_bound=True)
+    if losses.deleted_messages:  # They are taken to have the mean size.
+        losses.deleted_bytes = losses.deleted_messages * store.stored_bytes(first) // max(1, stored)
     return losses
 
 
-def _count_trimmed(machine: PartitionMachine, first: int, end: int) -> int:
-    """Counts the records from `first` to `end`, except the kept dead letters, which are spared."""
-    kept_by_base = defaultdict[int, int](int)
-    for queue in machine.queues:
-        for base, bits in queue.kept_letters.offsets():
-            below_end = range_bits(0, max(0, min(end - base, BLOCK_OFFSETS)))
-            kept_by_base[base] |= (bits & below_end) >> max(0, first - base)
-    return machine.count_records(first, end) - sum(map(int.bit_count, kept_by_base.values()))
+async def _add_trimmed(
+    losses: PartitionImpact,
+    store: PartitionStore,
+    present: RetentionRules,
+    changes: Mapping[str, Mapping[str, Any]],
+    first: int,
+) -> None:
+    """Applies the changes one after another, and names those that remove further records."""
+    rules = present
+    due_anyway = await count_due_records(store, rules, first) if changes else 0
+    for setting, change in changes.items():
+        rules = rules._replace(**change)
+        count = await count_due_records(store, rules, first) - due_anyway
+        if count > losses.deleted_messages:
+            losses.settings.append(setting)
+            losses.deleted_messages = count
 
 
-def _retention_ends(
-    store: PartitionStore, request: PartitionImpactRequest, *, keeps_backlog: bool
-) -> dict[str, int]:
-    """Returns the first offset that each of the request's limits keeps."""
-    limits = request.limits
-    ends = {}
-    if limits.retention_ms:
-        end = store.offset_appended_at(store.stamp().wall_time_ms - limits.retention_ms)
-        if keeps_backlog:
-            end = min([end, *(queue.done_below for queue in store.machine.queues)])
-        ends["retention_ms"] = end
-    if limits.retention_bytes:
-        ends["retention_bytes"] = store.first_offset_within(limits.retention_bytes)
-    return ends
-
-
-def _consumed_at_most(machine: PartitionMachine, consumers: Sequence[str], first: int) -> int:
-    """Returns the most records from `first` on that all subscriptions can have finished. A queue
-    settles records in any order, so some may follow one that it still needs."""
-
-    def finished_by(subscription_id: str) -> int:
-        if (queue := machine.queues.get(subscription_id)) is None:
-            return machine.count_records(first, machine.done_below(subscription_id))
-        needed = queue.pending_records(machine.stable_offset)
-        return max(0, machine.count_records(first) - needed)
-
-    return min(map(finished_by, consumers), default=0)
-
-
-async def _count_compacted(
-    store: PartitionStore, config: TopicConfig, first: int
-) -> tuple[int, bool]:
+async def _count_compacted(store: PartitionStore, config: TopicConfig, first: int) -> int:
     """Runs a pass of compaction without its commands. Returns how many records from `first` on it
-    would remove, and False if that is only a bound."""
+    would remove."""
     end, expired_until_ms = pass_limits(store, config)
     # Each round of a pass sweeps the whole partition, so a record can be reported repeatedly.
     bits_by_base = defaultdict[int, int](int)
@@ -115,22 +103,5 @@ async def _count_compacted(
             bits_by_base[command.base_offset] |= command.bits >> max(0, first - command.base_offset)
         return RecordsCompacted()
 
-    try:
-        async with asyncio.timeout(COMPACTION_S_MAX):
-            await CompactionPass(store, note, end=end, expired_until_ms=expired_until_ms).run()
-    except TimeoutError, CorruptRow, CorruptEntry, BatchRefused:  # Records may be offloaded.
-        return store.machine.count_records(first, end), False
-    return sum(bits.bit_count() for bits in bits_by_base.values()), True
-
-
-def _add_scattered(
-    losses: PartitionImpact, store: PartitionStore, setting: str, count: int, *, is_exact: bool
-) -> None:
-    """Adds records that a setting removes from between others, at the partition's mean size."""
-    if not count:
-        return
-    if setting not in losses.settings:
-        losses.settings.append(setting)
-    losses.deleted_messages += count
-    losses.deleted_bytes += count * store.stored_bytes() // max(1, store.machine.count_records())
-    losses.is_upper_bound |= not is_exact
+    await CompactionPass(store, note, end=end, expired_until_ms=expired_until_ms).run()
+    return sum(bits.bit_count() for bits in bits_by_base.values())

@@ -184,16 +184,6 @@ class NamedQueues:
         members = partial(members_of, queue) if request.if_empty else tuple
         return await queue.delete(request, call, members)
 
-    async def count_exclusive(self, key: str) -> int | None:
-        """Returns the messages that would end with an exclusive queue, or None if there is no such
-        queue or its node does not answer."""
-        if (target := self.transient.directory.get(key)) is None:
-            return None
-        (info,) = await self.inspector.describe([target])
-        if not info.HasField("ready_messages"):
-            return None
-        return info.ready_messages + info.delayed_messages + info.unacknowledged_messages
-
     async def describe_all(
         self, queues: Sequence[QueueHandle], call: Call, *, with_counts: bool
     ) -> Sequence[pb.QueueInfo]:

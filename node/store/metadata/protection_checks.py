@@ -22,8 +22,10 @@ def protection_of(
     return subscription_protection(catalog, row) if row else records_protection(catalog, topic)
 
 
-def backlog_protection(catalog: TopicTables, topic: Topic) -> Protection | None:
-    """Returns what protects a topic that deletes whatever its temporary subscriptions skip."""
+def backlog_protection(catalog: TopicTables, topic: Topic, name: str = "") -> Protection | None:
+    """Returns what protects a topic that deletes whatever a subscription skips, because all its
+    subscriptions except for the named one are temporary."""
     found = records_protection(catalog, topic) if settings_of(topic).retention_consumed else None
     rows = catalog.consuming_subscriptions(topic.number) if found else []
-    return None if any(subscription_protection(catalog, row) for row in rows) else found
+    others = (row for row in rows if row.name != name)
+    return None if any(subscription_protection(catalog, row) for row in others) else found

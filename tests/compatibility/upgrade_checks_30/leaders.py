@@ -10,7 +10,11 @@ LEADERS = 2, 1  # by partition; the leader of the first coordinates a redrive
 
 
 async def _check_preview(old):
-    alteration = {"name": TOPIC, "config": {"compaction": True}, "update_mask": {"paths": ["compaction"]}}
+    alteration = {
+        "name": TOPIC,
+        "config": {"compaction": True},
+        "update_mask": {"paths": ["compaction"]},
+    }
     impact = await alteration_impact(old, topic=alteration)
     assert not impact.incomplete_resources, impact
 

@@ -177,7 +177,7 @@ async def test_what_cannot_be_counted_asks(cluster, client, *, monkeypatch):
     await fill(cluster)
     monkeypatch.setattr(compaction_pass, "KEYS_MAX", 4)
     assert (await preview(client, compaction=True)).deleted_messages == 9
-    monkeypatch.setattr(topic_losses, "COMPACTION_S_MAX", 0)
+    monkeypatch.setattr(topic_losses, "COUNT_S_MAX", 0)
     impact = await preview(client, compaction=True)
     assert (impact.deleted_messages, impact.resources[0].is_upper_bound) == (12, True)
 

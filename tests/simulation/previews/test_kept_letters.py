@@ -5,7 +5,10 @@ import asyncio
 import pytest
 
 from node.base.rpc.errors import RequestRefused
+from quorumq import methods
 from quorumq.v1 import admin_pb2 as admin
+from quorumq.v1.policies_pb2 import PreviewAlterationRequest
+from tests.conformance.delivery_backends import with_client
 from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import declared, numbers
 from tests.simulation.api.kept import fail_each
@@ -46,6 +49,27 @@ async def test_a_first_target_that_loses_them_needs_consent(
     await set_policy(cluster, "^q$", **change)
     assert "waiting" not in await outcomes(queue)
     assert len(await failed.values()) == arrived
+
+
+@with_client(nodes=1)
+async def test_a_retention_removes_what_its_preview_counts(_cluster, client):
+    async def stored():
+        return (await client.admin.describe_topic("t")).partitions[0].record_count
+
+    await client.admin.create_topic("t")
+    await client.admin.create_subscription("t", "q", kind="queue")
+    for _ in range(7):
+        await asyncio.gather(*(client.send("t", b"record") for _ in range(15)))
+    for delivery in (await client.pull("t", "q", 100))[::10]:
+        await client.settle([delivery.receipt], "dead_letter")
+    await client.send("t", b"delayed", delay_ms=3_600_000)
+    await asyncio.sleep(5)
+    request = PreviewAlterationRequest(topic={"name": "t", "config": {"retention_ms": 1_000}})
+    impact = (await client.policies._call(methods.PREVIEW_ALTERATION, request)).impact
+    assert impact.deleted_messages == 95
+    await client.admin.alter_topic("t", retention_ms=1_000, allow_data_loss=True)
+    await asyncio.sleep(30)
+    assert await stored() == 106 - 95
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ from node.protocols.activemq.openwire import commands as c
 from node.protocols.amqp import methods as m
 from node.protocols.kafka.errors import KafkaCode
 from node.store.metadata.topics.model import RETAINED_TOPIC
+from quorumq.v1.admin_pb2 import CreateTopicRequest
 from quorumq.v1.policies_pb2 import DeletePolicyRequest, SetPolicyRequest
 from tests.conformance.delivery_backends import with_client
 from tests.simulation.amqp.client import closes
@@ -120,6 +121,22 @@ async def commit(admin, offset):
         group_id=admin.group, member_id="", generation_id_or_member_epoch=-1, topics=topics
     )
     return (await admin.call(request, 8, lambda answer: answer.topics[0].partitions[0])).error_code
+
+
+@with_every_client
+async def test_the_first_kafka_group_cannot_skip_waiting_records(clients):
+    config = {"retention_consumed": True, "protected": True}
+    await clients.api.admin.create_topic(CreateTopicRequest(name="prod", config=config), ANYONE)
+    for _ in range(3):
+        await clients.redis.call("XADD", "prod", "*", "a", "b")
+    connection = KafkaCluster.connect(clients.cluster, client_id="admin")
+    tool = ShareAdmin(clients.cluster, "readers", connection)
+    assert await commit(tool, 3) == REFUSED
+    topic = consumer.OffsetFetchRequest.OffsetFetchRequestTopic(name="prod", partition_indexes=[0])
+    answer = await tool.call(consumer.OffsetFetchRequest(group_id="readers", topics=[topic]), 7)
+    assert answer.topics[0].partitions[0].committed_offset == 0
+    with pytest.raises(ErrorReply, match="is protected"):
+        await clients.redis.call("XGROUP", "CREATE", "prod", "g", "$")
 
 
 @with_every_client
