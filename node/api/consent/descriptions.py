@@ -34,11 +34,12 @@ from node.messaging.policies.service import PolicyService
 from node.messaging.queues.service import NamedQueues
 from node.messaging.queues.spec import spec_of
 from node.messaging.schedules.directory import ScheduleDirectory
-from node.store.metadata.events.model import EventResource
+from node.store.metadata.events.model import EventResource, Scope
 from node.store.metadata.events.names import queue_resource, topic_resource
+from node.store.metadata.first_subscription import awaits_first_subscription
 from node.store.metadata.planned import PlannedCatalog
 from node.store.metadata.protection_checks import protection_of
-from node.store.metadata.topics.model import RETAINED_TOPIC, Subscription, Topic
+from node.store.metadata.topics.model import RETAINED_TOPIC, Subscription, SubscriptionKind, Topic
 from node.store.metadata.topics.queue_settings import NotForStreams
 from node.store.metadata.topics.subscription_settings import with_own_policy
 from node.store.metadata.topics.topic_settings import settings_of
@@ -46,6 +47,7 @@ from node.v1.definitions_pb2 import ConfigureTopicRequest
 from node.v1.objects_pb2 import AuditedObject
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import mqtt_pb2 as mqtt
+from quorumq.v1.messaging_pb2 import StartPosition
 from quorumq.v1.policies_pb2 import DeletePolicyRequest, SetPolicyRequest
 from quorumq.v1.queues_pb2 import DeclareQueueRequest, DeleteQueueRequest, PurgeQueueRequest
 
@@ -119,7 +121,7 @@ class Descriptions:
         named = named_in(request, context) or topic_resource("")
         if (target := find_target(self._catalog, named)) is not None:
             is_fresh |= protection_of(self._catalog, target.topic, target.subscription) is not None
-        elif self.queues.known(named.topic) is None:
+        elif named.scope is not Scope.QUEUE or self.queues.known(named.topic) is None:
             is_fresh = True
         if is_fresh or getattr(request, "consent", None):
             await self._access.fresh(Deadline.of(context))
@@ -266,14 +268,25 @@ class Descriptions:
         """Ending an outbound mapping deletes its subscription, with the records that wait there.
         The filter may not match all of them."""
         is_set = isinstance(request, mqtt.SetMqttMappingRequest)
-        if is_set and request.mapping.direction != mqtt.MQTT_DIRECTION_IN:
-            return NO_EFFECT
         mapping = qualified(request.mapping, context)
+        if is_set and mapping.direction != mqtt.MQTT_DIRECTION_IN:
+            return await self._outbound_mapping(mapping, context)
         topic = await self.mappings.outbound_topic(mapping, Deadline.of(context))
         named = part_of_topic(topic, MAPPING_SUBSCRIPTION)
         part = Part(named, Records.ALL, count_selected=_unknown)
         kind = Kind.ALTERS if is_set else Kind.DELETES
         return Effect(kind, [part] if topic else [], needs_consent=is_set)
+
+    async def _outbound_mapping(self, mapping: mqtt.MqttMapping, context: RequestContext) -> Effect:
+        """Its subscription begins at the end of the topic."""
+        await self._access.fresh(Deadline.of(context))
+        topic = self._catalog.topic_by_name(mapping.topic)
+        if topic is None or not awaits_first_subscription(self._catalog, topic):
+            return NO_EFFECT
+        planned = PlannedChange(PlannedCatalog(self._catalog), self.policies.wall_ms())
+        row = planned.catalog.add_subscription(topic, MAPPING_SUBSCRIPTION, SubscriptionKind.STREAM)
+        planned.catalog.put(replace(row, start=StartPosition(latest={}).SerializeToString()))
+        return Effect(Kind.ALTERS, (), planned, needs_consent=True)
 
     # --- settings --------------------------------------------------------------------------------
 

@@ -185,6 +185,8 @@ def set_mapping(topic_filter: str, yes: bool, **given: Any) -> None:
     _check_target(given)
     if given["direction"] == "in":
         given |= _confirm_unsent(topic_filter, given, yes=yes)
+    else:
+        given["allow_data_loss"] = yes
     mapping = change(lambda client: client.mqtt.set_mapping(topic_filter, **given))
     output = current_output()
     row = _mapping_row(mapping)

@@ -12,9 +12,10 @@ from typing import Any
 
 from google.protobuf.message import Message
 
+from node.messaging.policies.stricter import plain_values
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.policies.matching import ResourceKind, Subject, policies_of
-from node.store.metadata.policies.precedence import DEAD_LETTER_FIELDS, RETRY_FIELDS, Settings
+from node.store.metadata.policies.precedence import DEAD_LETTER_FIELDS, RETRY_FIELDS
 from node.store.metadata.policies.queues import exclusive_values, subscription_values
 from node.store.metadata.policies.subjects import queue_subject, topic_subject
 from node.store.metadata.policies.topics import effective_settings, topic_values
@@ -66,7 +67,7 @@ def unevaluated_settings(
     """
     config = own_config(topic.settings)
     subject = topic_subject(catalog, topic)
-    values = _given(config) | _plain(
+    values = _given(config) | plain_values(
         topic_values(topic, subject, policies_of(catalog).matching(subject))
     )
     names = {name for name, value in values.items() if value} - _HARMLESS_FOR_TOPICS
@@ -118,13 +119,9 @@ def _settings_of_queue(catalog: TopicCatalog, row: Subscription) -> set[str]:
     config = SubscriptionConfig.FromString(row.settings)
     matched = policies_of(catalog).matching(queue_subject(catalog, row))
     values = _given(config) | _given(effective_config(config))
-    values |= _plain(subscription_values(catalog, row, matched))
+    values |= plain_values(subscription_values(catalog, row, matched))
     return {name for name, value in values.items() if value is not False and value != ""}
 
 
 def _given(config: Message) -> dict[str, Any]:
     return {field.name: value for field, value in config.ListFields()}
-
-
-def _plain(settings: Settings) -> dict[str, Any]:
-    return {name: one.value for name, one in settings.items()}

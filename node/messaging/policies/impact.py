@@ -383,17 +383,13 @@ async def _add_overflow(estimate: Estimate, total: Forecast) -> None:
         row = estimate.new.subscription(number)
         topic = row and estimate.new.topic(row.topic)
         rules = row and settings_with_policies(estimate.new, row).rules
-        if not (row and topic and rules and rules.has_length_limit):
-            continue
-        if rules.rejects_overflow:
+        if not (row and topic and rules and rules.drops_head):
             continue  # It keeps what it has, and `is_endangered` reports the dead letters.
         count = total.arrivals[number]
         setting = "length_max"
         excess = 0 if rules.length_max is None else count - rules.length_max
-        if (
-            rules.length_bytes_max is not None
-            and total.arriving_bytes[number] > rules.length_bytes_max
-        ):
+        size = total.arriving_bytes[number]
+        if rules.length_bytes_max is not None and size > rules.length_bytes_max:
             setting = "length_bytes_max"
             excess = count
         if excess > 0:

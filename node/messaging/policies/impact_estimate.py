@@ -30,6 +30,7 @@ from node.messaging.policies.questions import Questions
 from node.messaging.policies.report import ImpactReport
 from node.messaging.policies.route_changes import Route, RouteChanges
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.first_subscription import awaits_first_subscription
 from node.store.metadata.planned import PlannedCatalog
 from node.store.metadata.policies.queues import strategy_warnings
 from node.store.metadata.policies.subjects import owning_queue, queue_subject
@@ -89,6 +90,10 @@ class Estimate:
         if old_topic.is_hidden and not self._activates_copies:
             return
         self._compare_topic(*self.change.topic_versions(old_topic, new_topic))
+
+        for added in self.new.added_subscriptions(old_topic):
+            if added.start and awaits_first_subscription(self.old, old_topic):
+                self._add_first_subscription(old_topic, added)
 
         # `paced` lets other work run in between, since a topic can have very many queues.
         async for old_row in paced(self.old.queues_of(old_topic.number)):
@@ -164,7 +169,7 @@ class Estimate:
             request.drops_dead_letters = queue.settings.keeps_dead_letters  # They begin to move.
             self.questions.ask(topic, row, request)
 
-    def add_first_subscription(self, topic: Topic, row: Subscription) -> None:
+    def _add_first_subscription(self, topic: Topic, row: Subscription) -> None:
         """A topic that deletes consumed records loses those that its only subscription skips."""
         queue = QueueVersion(self.new, row)
         request = self._request_for_all_limits(queue)

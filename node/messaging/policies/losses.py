@@ -40,7 +40,7 @@ def stream_deadline_losses(local: LocalReplica) -> PartitionImpact | None:
         return None
     return PartitionImpact(
         settings=[DEADLINE],
-        deleted_messages=_live_records(store, machine.first_offset, machine.next_offset),
+        deleted_messages=machine.count_records(0, machine.next_offset),
         deleted_bytes=store.stored_bytes(),
     )
 
@@ -125,7 +125,7 @@ async def _count_removed(scan: BacklogScan, pending: int) -> tuple[dict[str, int
     aged_end = 0  # No later message is old enough to expire.
     if limits.message_ttl_ms is not None:
         aged_end = store.offset_appended_at(store.stamp().wall_time_ms - limits.message_ttl_ms + 1)
-    aged = _live_records(store, scan.queue.done_below, aged_end)
+    aged = store.machine.count_records(scan.queue.done_below, aged_end)
     bounds = _upper_bounds(limits, pending, aged)
     if not (bounds or (pending and scan.counts_deadlines)):
         return {}, True
@@ -217,9 +217,8 @@ def _is_expired_session(store: PartitionStore, queue: Queue) -> bool:
 
 def _mean_size(store: PartitionStore, queue: Queue) -> float:
     first = max(queue.done_below, store.machine.first_offset)
-    return store.stored_bytes(first) / max(
-        1, _live_records(store, first, store.machine.next_offset)
-    )
+    count = store.machine.count_records(first, store.machine.next_offset)
+    return store.stored_bytes(first) / max(1, count)
 
 
 def exclusive_losses(info: QueueInfo, request: PartitionImpactRequest) -> PartitionImpact:
@@ -254,12 +253,3 @@ def _losses(request: PartitionImpactRequest, counts: dict[str, int]) -> Partitio
 def _dead_letters(request: PartitionImpactRequest, setting: str) -> bool:
     """Returns whether the messages that a setting removes become dead letters."""
     return request.keeps_expired if setting in EXPIRIES else request.keeps_excess
-
-
-def _live_records(store: PartitionStore, first: int, end: int) -> int:
-    """Returns how many of these offsets still have their records."""
-    if end <= first:
-        return 0
-    machine = store.machine
-    in_holes = machine.holes.above(first)[0] - machine.holes.above(end)[0]
-    return max(0, end - first - in_holes - machine.compacted.count(first, end))

@@ -105,8 +105,6 @@ class ProtectedLosses:
             is_protected = changes_settings and records_protection(self.catalog, topic)
             if is_protected or displaced.of_letters_from(topic):
                 await estimate.add_topic(topic)
-            for added in planned.catalog.added_subscriptions(topic) if is_protected else ():
-                estimate.add_first_subscription(topic, added)
         for topic, _, request in estimate.questions.by_id.values():
             if not self.catalog.is_passive(topic.number):
                 look_ahead(request, with_letters=displaced.of_letters_from(topic) is not None)

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from node.base.rpc.errors import RequestRefused
-from quorumq import methods
+from quorumq import RecordOptions, methods
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.policies_pb2 import PreviewAlterationRequest
 from tests.conformance.delivery_backends import with_client
@@ -62,7 +62,7 @@ async def test_a_retention_removes_what_its_preview_counts(_cluster, client):
         await asyncio.gather(*(client.send("t", b"record") for _ in range(15)))
     for delivery in (await client.pull("t", "q", 100))[::10]:
         await client.settle([delivery.receipt], "dead_letter")
-    await client.send("t", b"delayed", delay_ms=3_600_000)
+    await client.send("t", b"delayed", options=RecordOptions(delay_ms=3_600_000))
     await asyncio.sleep(5)
     request = PreviewAlterationRequest(topic={"name": "t", "config": {"retention_ms": 1_000}})
     impact = (await client.policies._call(methods.PREVIEW_ALTERATION, request)).impact

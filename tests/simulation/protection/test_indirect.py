@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from quorumq import methods
+from quorumq.errors import FailedPrecondition
 from quorumq.v1.queues_pb2 import DeclareQueueRequest, QueueConfig
 from tests.conformance.delivery_backends import with_client
 from tests.simulation.protection.harness import protect, refused
@@ -130,6 +131,16 @@ async def test_the_first_subscription_gets_the_waiting_records(
     await client.admin.create_subscription("work", "later", kind="queue")
     assert await bodies(client, "work") == [b"job"] * 3
     assert not await client.pull("work", "later", 1)
+
+
+@with_client(nodes=1)
+async def test_an_mqtt_mapping_asks_before_it_skips_the_waiting_records(_cluster, client):
+    await waiting_topic(client, protected=False)
+    with pytest.raises(FailedPrecondition, match="would delete 3 messages"):
+        await client.mqtt.set_mapping("a/#", topic="work")
+    assert await stored(client) == 3
+    await client.mqtt.set_mapping("a/#", topic="work", **ANYWAY)
+    assert await stored(client) == 0
 
 
 @with_client(nodes=1)
