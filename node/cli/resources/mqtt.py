@@ -15,12 +15,12 @@ from node.cli.framework.impacts import (
     Permit,
     confirm_alteration,
     confirm_removal,
-    removal_impact,
 )
 from node.cli.framework.listings import limit_option, limited
 from node.cli.framework.namespaces import listed_namespace_option, namespace_option
 from node.cli.framework.output import as_dict
 from node.cli.framework.session import change, current_output, options, run, yes_option
+from node.definitions.plan.contents import removal_impact
 from quorumq import Client, methods
 from quorumq.mqtt import MQTT_DIRECTIONS
 from quorumq.v1 import mqtt_pb2 as pb

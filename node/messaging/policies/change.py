@@ -10,15 +10,9 @@ from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.planned import PlannedCatalog
 from node.store.metadata.policies.matching import Matched, Subject, policies_of
 from node.store.metadata.policies.precedence import Settings
-from node.store.metadata.policies.queues import (
-    settings_with_policies,
-    subscription_values,
-)
+from node.store.metadata.policies.queues import settings_with_policies, subscription_values
 from node.store.metadata.policies.subjects import queue_subject, topic_subject
-from node.store.metadata.policies.topics import (
-    settings_under,
-    topic_values,
-)
+from node.store.metadata.policies.topics import settings_under, topic_values
 from node.store.metadata.topics.model import Subscription, Topic
 from node.store.metadata.topics.topic_settings import TopicSettings
 
@@ -55,7 +49,7 @@ class QueueVersion:
         """The settings that a policy can set, each with the source of its value."""
         return subscription_values(self._catalog, self.row, self.policies)
 
-    @property
+    @cached_property
     def values(self) -> Values:
         return plain_values(self.values_with_sources)
 

@@ -24,7 +24,6 @@ from node.delivery.dead_letters.check import DeadLetterCheck
 from node.delivery.dead_letters.targets import TargetFinder
 from node.delivery.queue.leader.leader_link import FindQueue
 from node.messaging.policies import losses
-from node.messaging.policies.exclusive_queues import add_exclusive_queue
 from node.messaging.policies.impact_estimate import Estimate, PlannedChange
 from node.messaging.policies.letters import Forecast, PlannedRouting
 from node.messaging.policies.report import ImpactReport
@@ -38,16 +37,12 @@ from node.store.metadata.events.resources import Target
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.policies.matching import PolicySet, policies_of
 from node.store.metadata.policies.precedence import DEAD_LETTER_FIELDS
-from node.store.metadata.policies.queues import (
-    settings_with_policies,
-)
+from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.policies.topics import effective_settings
 from node.store.metadata.read_only import stored_id
 from node.store.metadata.routing.model import PREDECLARED
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
-from node.store.metadata.topics.subscription_settings import (
-    queue_settings,
-)
+from node.store.metadata.topics.subscription_settings import queue_settings
 from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica.local import LocalReplica
 from node.v1.policies_pb2 import ExpectedLetters, PartitionImpact, PartitionImpactRequest
@@ -156,7 +151,7 @@ class ImpactEstimator:
         described = await self._queues.describe_exclusive(namespace) if changes_policies else []
         async for target, info in paced(described):
             if subject := target.subject(catalog, info.config):
-                add_exclusive_queue(estimate, subject, info)
+                estimate.add_exclusive_queue(subject, info)
 
     async def _add_shared(
         self,

@@ -2,8 +2,8 @@
 
 impact.py drives an `Estimate` in three steps:
 
-1. It calls the `add_` methods with each resource that may be affected. They describe what differs
-   in `findings`, and put the requests that stricter.py builds into `questions`, unless empty.
+1. It calls the `add_` methods with each resource that may be affected. They write what differs to
+   `report`, and put the requests that stricter.py builds into `questions`, unless empty.
 2. It sends the questions to the leaders of the partitions.
 3. It adds the answers to `report`, which the operator sees.
 
@@ -11,7 +11,7 @@ Throughout, `old` means without the change, and `new` means with it. A *row* is 
 stores for a topic or a queue, and a *version* is a row with its policies applied. A queue is stored
 as a subscription of a topic, so a topic and its queues are compared together.
 
-    Change ──► old and new versions ──► Estimate ──► findings ───────────────► report
+    Change ──► old and new versions ──► Estimate ──► counts and warnings ─────► report
                                            └───────► questions ──► leaders ──► report
 """
 
@@ -23,24 +23,32 @@ from typing import NamedTuple
 
 from node.base.work.pace import paced
 from node.messaging.policies import stricter
+from node.messaging.policies.backlog import TTL
 from node.messaging.policies.change import Change, QueueVersion, TopicVersion
-from node.messaging.policies.findings import Findings
+from node.messaging.policies.losses import exclusive_losses
 from node.messaging.policies.pause_losses import PauseLosses
 from node.messaging.policies.questions import Questions
 from node.messaging.policies.report import ImpactReport
-from node.messaging.policies.route_changes import Route, RouteChanges
+from node.messaging.policies.route_changes import Route, RouteChanges, dead_letter_route
+from node.messaging.policies.stricter import Values, plain_values
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.first_subscription import awaits_first_subscription
 from node.store.metadata.planned import PlannedCatalog
-from node.store.metadata.policies.queues import strategy_warnings
+from node.store.metadata.policies import exemptions
+from node.store.metadata.policies.earlier_ttls import keeps_expiries
+from node.store.metadata.policies.matching import Matched, Subject
+from node.store.metadata.policies.precedence import DEAD_LETTER_FIELDS
+from node.store.metadata.policies.queues import exclusive_values, strategy_warnings
 from node.store.metadata.policies.subjects import owning_queue, queue_subject
 from node.store.metadata.policies.topics import alternates_of
 from node.store.metadata.protection import subscription_protection
 from node.store.metadata.topics.model import Subscription, Topic, namespace_of
 from node.store.metadata.topics.subscription_settings import idle_expiry_ms, queue_settings
-from node.store.metadata.topics.topic_settings import settings_of
+from node.store.metadata.topics.topic_settings import TIERING_FIELDS, asks_for_tiering, settings_of
 from node.v1.policies_pb2 import PartitionImpactRequest
+from quorumq.v1 import policies_pb2 as pb
 from quorumq.v1.messaging_pb2 import StartPosition
+from quorumq.v1.queues_pb2 import QueueInfo
 
 
 class PlannedChange(NamedTuple):
@@ -75,8 +83,6 @@ class Estimate:
         self.questions = Questions(new, self.report, is_passive=activates_copies)
         # This compares where dead letters go: messages that a queue gives up and sends elsewhere.
         self.route_changes = RouteChanges(old, new, self.report)
-        # This writes to the report what needs no leader: counts and warnings.
-        self.findings = Findings(self.change, self.report, self.route_changes, self.questions)
         # Dead letters that are on their way to a queue can exceed its new limit too.
         self.senders: list[tuple[Topic, Subscription]] = []  # the queues that send dead letters
         self.shrinking: set[str] = set()  # the topics that get less room, or whose queues do
@@ -104,10 +110,15 @@ class Estimate:
                 self._compare_queue(old_topic, old_queue, QueueVersion(self.new, new_row))
 
     def _compare_topic(self, old: TopicVersion, new: TopicVersion) -> None:
-        self.findings.warn_of_skipping_policies(new.subject)
+        self._warn_of_skipping_policies(new.subject)
         if old.policies == new.policies and old.row == new.row:
             return
-        self.findings.describe_topic(old, new)
+        warnings = exemptions.topic_warnings(self.new, new.row, new.subject, new.policies)
+        self.report.warn_of_skipped(warnings)
+        if new.subject and _skips_tiering(new.policies, new.values):
+            self.report.untiered.append(new.subject.name)
+        if old.values != new.values:
+            self.report.impact.changed_topics += 1
 
         request = stricter.retention_request(old.values, new.values)
         stricter.set_kept_backlog(request, old.effective_settings(), new.effective_settings())
@@ -126,7 +137,7 @@ class Estimate:
         )
         if old.policies == new.policies and old.settings == new.settings and not may_lose_letters:
             return
-        self.findings.describe_queue(topic, old, new)
+        self._describe_queue(topic, old, new)
 
         request = stricter.queue_request(old.values, new.values)
         stricter.set_ttl(request, old.settings.rules, new.settings.rules, self.change.now_ms)
@@ -163,7 +174,7 @@ class Estimate:
             if row is None or (queue := QueueVersion(self.new, row)).subject is None:
                 continue
             self.report.warn_of_skipped(strategy_warnings(queue.values_with_sources))
-            self.findings.describe_queue_values(namespace_of(topic.name), {}, queue.values)
+            self._describe_values(namespace_of(topic.name), {}, queue.values)
             request = self._request_for_all_limits(queue)
             request.counts_deadlines = True
             request.drops_dead_letters = queue.settings.keeps_dead_letters  # They begin to move.
@@ -186,6 +197,29 @@ class Estimate:
         stricter.set_ttl(request, None, queue.settings.rules, self.change.now_ms)
         return request
 
+    def add_exclusive_queue(self, subject: Subject, info: QueueInfo) -> None:
+        """Such a queue has no leader to ask, so `info` provides the answer at once."""
+        self._warn_of_skipping_policies(subject)
+        old_policies = self.change.old_policies.matching(subject)
+        new_policies = self.change.new_policies.matching(subject)
+        if old_policies == new_policies:
+            return
+        self.report.warn_of_skipped(exemptions.exclusive_warnings(new_policies))
+        old_values = plain_values(exclusive_values(info.config, old_policies))
+        new_values = plain_values(exclusive_values(info.config, new_policies))
+        self._describe_values(subject.namespace, old_values, new_values)
+
+        request = stricter.queue_request(old_values, new_values)
+        if keeps_expiries(new_policies):  # The new TTL applies only to later messages.
+            request.limits.ClearField(TTL)
+        elif keeps_expiries(old_policies) and TTL in new_values:  # It now applies to all.
+            request.limits.message_ttl_ms = new_values[TTL]
+        if request.limits.ByteSize():
+            key = f"{subject.namespace}/{info.name}"
+            # `add_answer` clears `expires` unless the answer confirms that the queue would expire.
+            self.report.resources[key] = pb.ResourceImpact(queue=info.name, expires=True)
+            self.report.add_answer(key, exclusive_losses(info, request))
+
     def add_exchange(self, namespace: str, name: str) -> None:
         """Compares where an exchange sends the messages that it cannot route."""
         old = self.old.exchange(namespace, name)
@@ -196,3 +230,58 @@ class Estimate:
         if alternates != alternates_of(self.old, old):
             self.report.impact.changed_exchanges += 1
             self.route_changes.note_new_route(f"{namespace} {name}", namespace, Route(*alternates))
+
+    # --- what the catalogs show without a question to any leader ---------------------------------
+
+    def _warn_of_skipping_policies(self, subject: Subject | None) -> None:
+        """Warns of changed policies that match a resource's name, but not its type."""
+        self.report.warn_of_skipped(exemptions.type_warnings(self.change.changed_policies, subject))
+
+    def _describe_queue(self, topic: Topic, old: QueueVersion, new: QueueVersion) -> None:
+        namespace = namespace_of(topic.name)
+        self.report.warn_of_skipped(exemptions.queue_warnings(self.new, new.row, new.policies))
+        self.report.warn_of_skipped(strategy_warnings(new.values_with_sources))
+        if "dead_letter_exchange" in old.values and "dead_letter_exchange" not in new.values:
+            self._check_lost_exchange(topic, new)
+        new_route = dead_letter_route(new.settings)
+        if new_route != dead_letter_route(old.settings):
+            self.route_changes.note_new_route(f"{topic.name} {old.row.name}", namespace, new_route)
+        self._describe_values(namespace, old.values, new.values)
+
+    def _describe_values(self, namespace: str, old: Values, new: Values) -> None:
+        """Counts a queue whose settings differ, and checks where its dead letters will go."""
+        if old != new:
+            self.report.impact.changed_queues += 1
+        if (exchange := new.get("dead_letter_exchange")) is None:
+            return
+        has_new_route = any(old.get(name) != new.get(name) for name in DEAD_LETTER_FIELDS)
+        if has_new_route or stricter.queue_limits(old, new):
+            key = new.get("dead_letter_routing_key")
+            self.route_changes.check_exchange(namespace, exchange, key)
+
+    def _check_lost_exchange(self, topic: Topic, queue: QueueVersion) -> None:
+        """Requires a confirmation if a queue loses its dead-letter exchange unexpectedly.
+
+        Policies from earlier releases apply to queues of every type. When such a policy is saved
+        again, it can begin to skip the queue, although it still names the exchange.
+        """
+        if queue.subject is None:
+            return
+        resource = self.questions.report_line(topic, queue.row)
+        old_policy = self.change.old_policies.matching(queue.subject).policy
+        if old_policy is None:
+            return
+        is_from_earlier_release = old_policy.matching == pb.POLICY_MATCHING_UNSPECIFIED
+        if not is_from_earlier_release:
+            return
+        for policy in self.change.changed_policies.skipping(queue.subject):
+            if policy.name == old_policy.name and policy.settings.HasField("dead_letter_exchange"):
+                self.report.impact.may_delete_data = True
+                self.report.warn("queues that the policy skips lose its dead-letter exchange")
+                resource.settings.append("dead_letter_exchange")
+
+
+def _skips_tiering(policies: Matched, values: Values) -> bool:
+    """Returns whether a topic's policies ask for tiering, but none of its settings applies."""
+    is_wanted = any(asks_for_tiering(policy.settings) for policy in policies if policy)
+    return is_wanted and values.keys().isdisjoint(TIERING_FIELDS)

@@ -7,9 +7,7 @@ from typing import NamedTuple
 from node.messaging.policies.report import ImpactReport
 from node.messaging.queues.replicated.directory import QueueDirectory
 from node.store.metadata.catalog import TopicCatalog
-from node.store.metadata.policies.queues import (
-    settings_with_policies,
-)
+from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.topics.model import Subscription, Topic
 from node.v1.policies_pb2 import PartitionImpactRequest
 from quorumq.v1 import policies_pb2 as pb

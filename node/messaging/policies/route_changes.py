@@ -14,13 +14,9 @@ from node.delivery.dead_letters.targets import TargetFinder, address_of, subscri
 from node.messaging.policies.advice import subscriptions_at, target_warning
 from node.messaging.policies.report import ImpactReport
 from node.store.metadata.catalog import TopicCatalog
-from node.store.metadata.policies.queues import (
-    settings_with_policies,
-)
+from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.topics.model import Subscription, Topic, namespace_of
-from node.store.metadata.topics.subscription_settings import (
-    QueueSettings,
-)
+from node.store.metadata.topics.subscription_settings import QueueSettings
 
 _OWED = (
     "waiting dead letters have yet to reach a queue that leaves their route. If it is unbound, it"

@@ -18,13 +18,8 @@ from typing import Any
 from node.messaging.policies import losses
 from node.messaging.policies.backlog import FILTERS, TTL
 from node.store.metadata.policies.precedence import RETENTION_FIELDS, Settings
-from node.store.metadata.topics.subscription_settings import (
-    QueueRules,
-    QueueSettings,
-)
-from node.store.metadata.topics.topic_settings import (
-    TopicSettings,
-)
+from node.store.metadata.topics.subscription_settings import QueueRules, QueueSettings
+from node.store.metadata.topics.topic_settings import TopicSettings
 from node.v1.policies_pb2 import PartitionImpactRequest
 from quorumq.v1 import policies_pb2 as pb
 
