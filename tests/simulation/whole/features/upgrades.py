@@ -9,7 +9,8 @@ _TRAFFIC_AFTERWARDS_S = 1.5  # Some features begin only then.
 
 
 def prepare(world, random):
-    if not world.has_faults or world.focus == "sick_disks" or world.skips("upgrades", random, 0.8):
+    has_own_faults = world.focus in ("sick_disks", "slow_disks")  # They replace `world.disturb`.
+    if not world.has_faults or has_own_faults or world.skips("upgrades", random, 0.8):
         return
     world.upgraded.clear()
     for node in world.cluster.nodes.values():
