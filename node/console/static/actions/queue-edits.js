@@ -47,7 +47,7 @@ export async function editQueue(queue, { topic, name, subscription_id, config })
     },
     submit: "Save",
     async run(values, edited) {
-      const delivery = await withStoredNames(only(deliveryFields, edited));
+      const delivery = await withStoredNames(only(deliveryFields, edited), topic);
       const declared = withWholeRoute(only(declaredFields, edited), values);
       const paths = [
         ...Object.keys(delivery),

@@ -15,11 +15,13 @@ const WAIT_MS = 4000;
 
 /** @typedef {{source_topic: string, source_subscription: string, reason: string}} Group */
 
-/** Starts a redrive and waits briefly, because most are small and end at once.
- * @param {import("../lib/api.js").Sparse<Api.RedriveRequest>} body */
-export async function runRedrive(body) {
+/** Starts a redrive, and returns its operation once it has ended or the time is up. Throws if it
+ * has failed.
+ * @param {import("../lib/api.js").Sparse<Api.RedriveRequest>} body
+ * @param {number} waitMs */
+export async function followRedrive(body, waitMs) {
   let { operation } = await admin("Redrive", body);
-  const end = performance.now() + WAIT_MS;
+  const end = performance.now() + waitMs;
   while (operation.state === "OPERATION_STATE_RUNNING" && performance.now() < end) {
     const { operation_id, version } = operation;
     const news = await admin("GetOperation", {
@@ -30,15 +32,22 @@ export async function runRedrive(body) {
     if (!news) break;
     operation = news.operation;
   }
-  if (operation.state === "OPERATION_STATE_RUNNING")
-    return withProgress("The operation is running.", { operation });
-  if (operation.state !== "OPERATION_STATE_SUCCEEDED") {
+  if (!["OPERATION_STATE_RUNNING", "OPERATION_STATE_SUCCEEDED"].includes(operation.state)) {
     throw new Error(
       readable(operation.error?.message || operation.progress) || "The operation was cancelled.",
     );
   }
+  return operation;
+}
+
+/** Starts a redrive and waits briefly, because most are small and end at once.
+ * @param {import("../lib/api.js").Sparse<Api.RedriveRequest>} body */
+export async function runRedrive(body) {
+  const operation = await followRedrive(body, WAIT_MS);
+  if (operation.state === "OPERATION_STATE_RUNNING")
+    return withProgress("The operation is running.", { operation });
   if (body.value) return "Replaced the body.";
-  if (body.moves_backlog)
+  if (body.destination_topic)
     return `Moved ${plural(operation.steps_done, "record")}. ${operation.progress}`;
   return `${body.discard ? "Discarded" : "Redrove"} ${plural(operation.steps_done, "dead letter")}. ${operation.progress}`;
 }
@@ -60,7 +69,7 @@ function wording(discard, what, { source_topic, source_subscription }) {
 export function redriveGroup(dead_letter_topic, group, discard) {
   const { source_topic, source_subscription, reason } = group;
   const words = wording(discard, "all dead letters with this reason", group);
-  const explanation = html`<code>${reason}</code><br /><br />${words.explanation} A search does not limit this.`;
+  const explanation = html`<code>${reason}</code><br /><br />${words.explanation} A search or filter does not limit this.`;
   const selection = { dead_letter_topic, reason };
   const redrive = { source_topic, source_subscription, discard, selection };
   if (discard) {

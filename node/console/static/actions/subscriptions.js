@@ -4,7 +4,7 @@ import { openForm } from "../components/form.js";
 import { changesOf } from "../components/settings.js";
 import { admin } from "../lib/api.js";
 import { plural, shortName, subscriptionName } from "../lib/format.js";
-import { findTopic, readable } from "../lib/names.js";
+import { findDestination, findTopic, readable } from "../lib/names.js";
 import { navigate, subscriptionHref, topicHref } from "../lib/router.js";
 import { purgeResult } from "./held-space.js";
 import { alterOrAsk, confirmRemoval } from "./impact.js";
@@ -169,10 +169,11 @@ export const SUBSCRIPTION_FIELDS = [
   },
 ];
 
-/** @param {Values} config */
-export async function withStoredNames(config) {
+/** @param {Values} config
+ * @param {string} topic */
+export async function withStoredNames(config, topic) {
   const name = config.dead_letter_topic;
-  return name ? { ...config, dead_letter_topic: await findTopic(name) } : config;
+  return name ? { ...config, dead_letter_topic: await findDestination(name, topic) } : config;
 }
 
 /** @param {string} [topic] */
@@ -196,10 +197,11 @@ export function createSubscription(topic) {
     async run({ topic: typed, name, start, time, ...config }) {
       // A queue such as a/b is shown like the topic b of the namespace a.
       const isUnchanged = topic && typed === shortName(topic);
+      const stored = isUnchanged ? topic : await findTopic(typed);
       const created = await admin("CreateSubscription", {
-        topic: isUnchanged ? topic : await findTopic(typed),
+        topic: stored,
         name,
-        config: await withStoredNames(config),
+        config: await withStoredNames(config, stored),
         start: start === "default" ? undefined : startOf({ start, time }),
       });
       navigate(subscriptionHref(created.subscription.topic, name));
@@ -227,7 +229,7 @@ export function editSubscription({ topic, name, subscription_id, config }) {
     initial: { ...config, dead_letter_topic: readable(config.dead_letter_topic ?? "") },
     submit: "Save",
     async run(_, edited) {
-      const changes = changesOf(await withStoredNames(edited));
+      const changes = changesOf(await withStoredNames(edited, topic));
       const subscription = { topic, name, subscription_id, ...changes };
       return alterOrAsk(changes ? [{ subscription }] : [], subscriptionName(topic, name));
     },

@@ -97,7 +97,7 @@ export function facts(values) {
 }
 
 /** @param {string} label
- * @param {() => void} onClick
+ * @param {(event: {currentTarget: HTMLButtonElement}) => void} onClick
  * @param {{kind?: string, allowed?: boolean}} [options] `kind` lists CSS classes. */
 export function button(label, onClick, { kind = "", allowed = true } = {}) {
   const title = allowed ? undefined : "Your ACL entries do not allow this";

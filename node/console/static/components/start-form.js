@@ -18,6 +18,22 @@ export function readStart({ start, at = "" }) {
   return start === "time" ? { start_time_ms: at } : { start: start === "offset" ? at : "earliest" };
 }
 
+/** A link holds an absolute time, so that it means the same in every time zone.
+ * @param {Record<string, string>} values */
+function withAbsoluteTime(values) {
+  return values.start === "time"
+    ? { ...values, at: String(new Date(values.at).getTime()) }
+    : values;
+}
+
+/** Returns the parameters of the list, overridden by what was typed into its StartForm since.
+ * @param {HTMLFormElement} form
+ * @param {Record<string, string>} params */
+export function typedParams(form, params) {
+  const entries = [...new FormData(form)].map(([name, it]) => [name, String(it).trim()]);
+  return { ...params, ...withAbsoluteTime(Object.fromEntries(entries.filter(([, it]) => it))) };
+}
+
 /** Sets the URL parameters `partition`, `start`, `at`, `filter` and, if it has that label,
  * `search`. Of the others, it retains those in `keep`.
  * @param {Props} props */
@@ -28,12 +44,10 @@ export function StartForm({ partitions, newest, search, keep = [], children }) {
   const [start, setStart] = useState(linked);
   useLayoutEffect(() => setStart(linked), [queryKey(params)]);
   const at = params.start === start ? params.at : "";
-  /** The link holds an absolute time, so that it means the same in every time zone.
-   * @param {Record<string, string>} values */
+  /** @param {Record<string, string>} values */
   const convert = (values) => ({
     ...Object.fromEntries(keep.map((name) => [name, params[name]])),
-    ...values,
-    at: values.start === "time" ? new Date(values.at).getTime() : values.at,
+    ...withAbsoluteTime(values),
   });
   return html`<${QueryForm} convert=${convert}>
     ${search && html`<input type="search" class="grow" name="search" aria-label=${search} placeholder="Search keys, values and headers" defaultValue=${params.search ?? ""} />`}

@@ -108,6 +108,18 @@ export async function findTopic(text, signal) {
   return text;
 }
 
+/** Works like `findTopic`, but a name without a namespace is in that of the source.
+ * @param {string} text
+ * @param {string} source The stored name of the topic whose records would go there. */
+export async function findDestination(text, source) {
+  const [namespace, name] = source.split("/");
+  if (!name || namespace === "default") return findTopic(text);
+  const queues = await listQueues(undefined, text);
+  const own = queues.find((it) => it.namespace === namespace && it.name === text)?.topic;
+  if (own) return own;
+  return text.includes("/") ? findTopic(text) : `${namespace}/${storedName(text)}`;
+}
+
 /** Returns the subscription that has this name or belongs to the group of this name.
  * @param {string} text */
 export async function findSubscription(text) {

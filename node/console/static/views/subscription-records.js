@@ -1,13 +1,13 @@
 // Lists the records that a queue has not settled.
 
-import { moveRecords, replaceBody } from "../actions/move.js";
+import { moveList, moveRecord, replaceBody } from "../actions/move.js";
 import { isEditable, redriveEdited, redriveKept } from "../actions/redrive.js";
 import { openForm } from "../components/form.js";
 import { badge, button, card, knownTab, segmented, when } from "../components/page.js";
 import { previewCell } from "../components/record.js";
 import { RecordDrawer, recordLink } from "../components/record-drawer.js";
 import { scanFooter } from "../components/scan-footer.js";
-import { StartForm } from "../components/start-form.js";
+import { StartForm, typedParams } from "../components/start-form.js";
 import { denied, empty, loaded } from "../components/states.js";
 import { numeric, table } from "../components/table.js";
 import { useTokenPage } from "../components/token-pages.js";
@@ -59,21 +59,25 @@ async function browse(body, failingOnly, signal) {
   return { rows: await rowsOf(records), next_page_token: page_token };
 }
 
+/** Returns where a list begins, as fields of a BrowseRecords request.
+ * @param {Record<string, string>} params */
+function beginningOf({ partition, start, at }) {
+  return {
+    partition: partition ? Number(partition) : undefined,
+    start: { offset: { offset: Number(at) }, time: { time_ms: Number(at) } }[start],
+  };
+}
+
 /** @param {{subscription: Api.SubscriptionInfo}} props */
 export function SubscriptionRecords({ subscription: { topic, name, subscription_id } }) {
   const target = { topic, subscription: name, subscription_id };
   const { params } = useRoute();
   const state = knownTab(FILTERS, params.state);
-  const at = Number(params.at);
-  const from = {
-    partition: params.partition ? Number(params.partition) : undefined,
-    start: { offset: { offset: at }, time: { time_ms: at } }[params.start],
-  };
   const metadata = useQuery([topic], (signal) => admin("GetMetadata", { topics: [topic] }, signal));
   const { paging, controls } = useTokenPage();
   const allowed = can("CONSUME", topic, name);
   const filter = params.filter?.trim();
-  const request = { ...target, ...from, states: STATES[state] };
+  const request = { ...target, ...beginningOf(params), states: STATES[state] };
   const listing = useQuery(allowed && !filter ? [request, state, paging] : null, (signal) =>
     browse({ ...request, ...paging }, state === "failing", signal),
   );
@@ -101,6 +105,13 @@ export function SubscriptionRecords({ subscription: { topic, name, subscription_
       },
     });
   const mayChange = can("ADMIN", topic, name);
+  /** @param {{currentTarget: HTMLButtonElement}} event */
+  function move({ currentTarget: { form } }) {
+    if (!form?.reportValidity()) return;
+    const typed = typedParams(form, params);
+    const list = { ...target, ...beginningOf(typed), states: STATES[state] };
+    moveList(list, state === "failing", typed.filter);
+  }
   /** @typedef {Awaited<ReturnType<typeof browse>>["rows"][number]} Row */
   /** @param {Row} record
    * @param {(shown: import("../lib/records.js").ShownRecord) => void} edit */
@@ -109,7 +120,7 @@ export function SubscriptionRecords({ subscription: { topic, name, subscription_
   /** @param {Row} record */
   const waitingActions = (record) => [
     editButton(record, (shown) => replaceBody(target, shown)),
-    button("Move", () => moveRecords(target, record), { kind: "small", allowed: mayChange }),
+    button("Move", () => moveRecord(target, record), { kind: "small", allowed: mayChange }),
   ];
   /** @param {Row} record */
   const letterActions = (record) => [
@@ -133,7 +144,7 @@ export function SubscriptionRecords({ subscription: { topic, name, subscription_
       html`<${StartForm} partitions=${metadata.data?.topics[0].partition_count ?? 1} keep=${["state"]}>
         ${segmented("State", FILTERS, state, (next) => setParams({ state: next, after: "", page: "" }))}
         ${can("CONSUME", topic) && html`<a class="button small" href=${topicHref(topic, "records")}>Find in the topic</a>`}
-        ${button("Move records", () => moveRecords(target, undefined, filter), { kind: "small", allowed: mayChange })}
+        ${state !== "leased" && button("Move records", move, { kind: "small", allowed: mayChange })}
         ${button("Refresh", refresh, { kind: "small end" })}
       <//>`,
       loaded(query, (page) => [
