@@ -5,6 +5,7 @@ from random import Random
 
 import pytest
 
+from node.delivery.dead_letters import redrive_sources
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.errors_pb2 import REASON_DISK_FULL
 from tests.conformance.delivery_backends import with_client
@@ -100,6 +101,32 @@ async def test_a_cancelled_transfer_ends_after_a_leaders_death(cluster, client, 
     await asyncio.sleep(10)
     assert [one.record.value for one in await pull_all(client)] == SENT
     assert await backlog(client, "slow") == []
+
+
+@pytest.mark.parametrize("seed", range(12))
+@with_small_disks(nodes=3)
+async def test_each_message_moves_once_while_disks_fill_and_nodes_die(
+    cluster, client, *, seed, monkeypatch
+):
+    monkeypatch.setattr(redrive_sources, "_STEP_RECORDS", 2)
+    random = Random(seed)
+    sent = [b"%d" % number for number in range(40)]
+    await create(client, random.choice(["shared", "dedicated"]), sent)
+    for _ in range(4):
+        moving = asyncio.ensure_future(finished(client, move_request(records_per_s_max=100)))
+        await asyncio.sleep(random.uniform(0.1, 0.3))
+        for disk in cluster.small_disks.values():
+            disk.leave_free(small_disks.FREE_BYTES_MIN // 2)
+        await asyncio.sleep(random.uniform(0.0, 0.12))
+        node = random.choice(list(cluster.nodes.values()))
+        await node.crash()
+        await asyncio.sleep(random.uniform(0.0, 3.0))
+        await leave_free(cluster, 1 << 40)
+        node.start()
+        await moving
+    assert (await finished(client, move_request())).state == SUCCEEDED
+    assert await backlog(client, "slow") == sent
+    assert await backlog(client, *SOURCE) == []
 
 
 @each_placement

@@ -10,8 +10,10 @@ from kafka.protocol.admin import DeleteTopicsRequest
 from node.delivery.kafka_groups.model import GroupRefused
 from node.protocols.activemq.openwire import commands as jms
 from node.protocols.amqp10 import performatives
+from quorumq.v1.errors_pb2 import REASON_DISK_FULL
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.api.declared import Declared
+from tests.simulation.consume.move_harness import finished, move_request
 from tests.simulation.groups.harness import coordinator_for, has_coordinators
 from tests.simulation.groups.wire_members import ClassicConsumer, EpochConsumer, settle
 from tests.simulation.harness import simulated
@@ -125,6 +127,34 @@ async def test_queues(cluster, *, nodes):
     ways += [reject_through_openwire, delete_through_openwire]
     ways += [limit(message_ttl_ms=1), limit(length_max=0), limit(length_bytes_max=0)]
     await remove_backlogs(cluster, creators.declared, ways)
+
+
+def after_a_failed_move(remedy):
+    async def move_and_remedy(clients, queue):
+        request = move_request(queue.topic, queue.subscription, to=("held", "queue"))
+        assert (await finished(clients.native, request)).error.reason == REASON_DISK_FULL
+        await remedy(clients, queue)
+
+    return move_and_remedy
+
+
+def cancel_all(clients, queue):
+    positions = [(0, offset) for offset in range(len(BODIES))]
+    return clients.native.admin.cancel_records(queue.topic, queue.subscription, positions)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("placement", ["shared", "dedicated"])
+@with_small_disks
+async def test_queues_whose_move_has_failed(cluster, *, nodes, placement):
+    async def create(clients, name):
+        async with await ClusterBackend(cluster).connect() as client:
+            for one in name, "held":
+                await client.routing.declare_queue(one, placement=placement)
+        return creators.Queue(name, name)
+
+    ways = [way for kind in ("consume", "purge") for way in remedies.REMEDIES[kind].values()]
+    await remove_backlogs(cluster, create, list(map(after_a_failed_move, [*ways, cancel_all])))
 
 
 @pytest.mark.exhaustive

@@ -1,8 +1,8 @@
-"""Moves and corrects the messages of a queue while it has a producer and a consumer.
+"""Moves, corrects and cancels the messages of a queue while it has a producer and a consumer.
 
-Each confirmed message is processed in the source or arrives in the destination, but not both, and
-arrives at most once. A corrected one has only its new body. The source's other subscription keeps
-every message as it was sent.
+Unless it is cancelled, each confirmed message is processed in the source or arrives in the
+destination, but not both, and arrives at most once. A corrected one has only its new body. The
+source's other subscription keeps every message as it was sent.
 """
 
 import asyncio
@@ -36,7 +36,8 @@ class _Moves:
         self.confirmed = {}  # the position of each body
         self.delayed = set()
         self.acknowledged = []  # in the source
-        self.attempted = set()  # Their acknowledgements may have taken effect.
+        self.attempted = set()  # Their acknowledgements or cancellations may have taken effect.
+        self.cancelled = set()  # positions
 
     async def play(self):
         await self._create()
@@ -45,6 +46,7 @@ class _Moves:
             tasks.start(self._repeat(self._send, 3), name="producer")
             tasks.start(self._repeat(self._consume), name="consumer")
             tasks.start(self._repeat(self._move), name="operator")
+            tasks.start(self._repeat(self._cancel), name="canceller")
         await self._insist(self._await_operations)
         await self._insist(self._judge)
         self.world.acted_on("moves", self.source, self.target)
@@ -92,6 +94,13 @@ class _Moves:
             self.acknowledged += bodies
             await asyncio.sleep(self.random.choice([0.0, 0.05, 0.2]))
 
+    async def _cancel(self):
+        if self.confirmed and self.random.random() < 0.3:
+            body = self.random.choice(list(self.confirmed)[-5:])
+            self.attempted.add(body)
+            await self.client.admin.cancel_records(self.source, "work", [self.confirmed[body]])
+            self.cancelled.add(self.confirmed[body])
+
     async def _move(self):
         await self._await_operations()
         request = admin.RedriveRequest(
@@ -130,6 +139,9 @@ class _Moves:
         found = {
             "moved message repeated": [body for body, count in copies.items() if count > 1],
             "moved message lost": sorted(self.confirmed.keys() - copies.keys() - attempted),
+            "cancelled message stays": sorted(
+                self.cancelled.intersection((one.partition, one.offset) for one in staying)
+            ),
             "move reached another subscription": [
                 *(body for body in self.confirmed if others[body] != 1),
                 *(body for body in others if body.endswith(_CORRECTED)),
