@@ -6,6 +6,7 @@ from urllib.parse import quote
 import pytest
 from playwright.async_api import expect
 
+from node.store.metadata.topics.names import escape
 from quorumq.records import RecordOptions
 from tests.integration.watching import until_none
 from tests.real_nodes import cluster_fixture
@@ -26,7 +27,7 @@ async def move_list(console, destination, announced, **fields):
 async def test_a_move_takes_what_the_list_selects_within_its_virtual_host(console, client):
     await client.routing.declare_queue("other")
     jobs, other = [
-        (await client.routing.declare_queue(name, namespace="/prod")).topic
+        (await client.routing.declare_queue(name, namespace=escape("/prod"))).queue.topic
         for name in ("jobs", "other")
     ]
 
