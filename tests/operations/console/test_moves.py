@@ -38,7 +38,7 @@ async def test_a_move_takes_what_the_list_selects_within_its_virtual_host(consol
 
     for value in b"dead", b"failing", b"held":
         await client.send(jobs, value)
-    dead, failing, _ = await client.pull(jobs, "queue", 3, wait_ms=20_000, lease_ms=600_000)
+    dead, failing, held = await client.pull(jobs, "queue", 3, wait_ms=20_000, lease_ms=600_000)
     await client.settle([dead.receipt], "dead_letter")
     await client.settle([failing.receipt], "retry")
     await client.send(jobs, b"delayed", options=RecordOptions(delay_ms=600_000))
@@ -62,6 +62,7 @@ async def test_a_move_takes_what_the_list_selects_within_its_virtual_host(consol
     assert await moved() == [b'{"id": 7}']
     assert await backlog(client, "other") == []
 
+    await client.settle([held.receipt])
     await console.open(records)
     await move_list(console, "default/other", "1 record to other")
     assert await backlog(client, "other") == [b'{"id": 8}']
