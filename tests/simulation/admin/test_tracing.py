@@ -31,7 +31,7 @@ async def test_a_kept_letter_is_counted_and_followed_through_its_redrive(s, *, t
     await asyncio.sleep(5)
     kept = await s.current(1)
     assert kept.state == TraceState.DEAD_LETTERING
-    assert [note.partition(" its")[0] for note in kept.notes] == ["The queue keeps"]
+    assert [note.partition(" until")[0] for note in kept.notes] == ["The queue keeps it"]
     assert (await s.admin.get_statistics()).totals.dead_letter_records == 2
 
     await s.admin.redrive("jobs", kept_by="q", reason="two")

@@ -50,7 +50,7 @@ _CONSUMED = (
     "The topic deletes records soon after they are settled, so this is normal after an ack, and"
     " also after a record has expired or was dead-lettered."
 )
-_STAYS = "The queue keeps its dead letters until they can move on, or are redriven or purged: {}."
+_STAYS = "The queue keeps it until it can move on, or is redriven or purged. Letters wait because"
 _NO_ORIGINAL = "The original is not known: it was no dead letter, or an earlier release redrove it."
 _TOPIC_DELETED = "The topic that this dead letter came from was deleted."
 
@@ -390,7 +390,7 @@ class Inspection:
             if is_kept or row.first_number < queue.dead_letters.waiting_below:
                 inspected.is_staying_letter = True
                 reason = queue.dead_letters.wait_reason if queue.dead_letters else ""
-                delivery.notes.append(_STAYS.format(reason or NO_TARGET))
+                delivery.notes.append(f"{_STAYS} {reason or NO_TARGET}.")
         elif self.offset >= machine.stable_offset:
             delivery.state = pb.TRACE_STATE_WAITING
             delivery.waits.extend(transaction_waits(machine, self.offset))
