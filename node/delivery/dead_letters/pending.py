@@ -99,10 +99,11 @@ def departed_records(machine: PartitionMachine, end: int) -> int:
     if not machine.redrives.is_used:
         return 0
     count = 0
-    for number, bits in by_block(machine.first_offset, end):
-        if departed := bits & machine.redrives.departed.block(number):
-            stored = machine.stored_bits(number * BLOCK_OFFSETS, BLOCK_OFFSETS)
-            count += (departed & stored).bit_count()
+    for first, stop in machine.live_ranges():  # A hole behind an old letter can be very long.
+        for number, bits in by_block(first, min(stop, end)):
+            if departed := bits & machine.redrives.departed.block(number):
+                stored = machine.stored_bits(number * BLOCK_OFFSETS, BLOCK_OFFSETS)
+                count += (departed & stored).bit_count()
     return count
 
 
