@@ -6,13 +6,7 @@ from typing import NamedTuple
 
 from tests.amqp.parity.comparison import Difference
 from tests.amqp.parity.probe import MethodCall, call
-from tests.amqp.parity.scenarios import (
-    consume,
-    declare,
-    get,
-    publish,
-    reject,
-)
+from tests.amqp.parity.scenarios import consume, declare, get, publish
 
 
 class KnownDifference(NamedTuple):
@@ -41,7 +35,6 @@ _ONLY_QUORUMQ_CREATES = {**_ONLY_QUORUMQ_ACCEPTS, "queues": ({}, {"@q0": (0, 0)}
 _PREFETCH_1 = call(1, "Basic.Qos", prefetch_count=1)
 _FETCHED = {key: value for key, value in _delivery(1, "b").items() if key != "consumer_tag"}
 _FETCHED["message_count"] = 0
-_REDELIVERY = _delivery(22, "m", headers={"x-delivery-count": 21}) | {"redelivered": True}
 
 # Each key is a quotation from docs/protocols/amqp.md.
 DIFFERENCES = {
@@ -114,13 +107,6 @@ DIFFERENCES = {
     ),
     "An argument that has its default value equals an absent one": KnownDifference(
         [declare(), declare(overflow="drop-head")], _ONLY_QUORUMQ_ACCEPTS
-    ),
-    "applies only while it has a dead-letter exchange": KnownDifference(
-        [
-            *(declare(queue_type="quorum"), publish(), consume(1)),
-            *(reject(tag, requeue=True) for tag in range(1, 22)),
-        ],
-        {"1 Basic.Deliver": (None, [_REDELIVERY])},
     ),
     "finds nothing while it has an active consumer": KnownDifference(
         [

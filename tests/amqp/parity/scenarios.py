@@ -51,6 +51,12 @@ SCENARIOS: dict[str, list[MethodCall]] = {
         consume(1),
         *(reject(tag, requeue=True) for tag in range(1, 22)),
     ],
+    "the default delivery limit without a dead-letter exchange": [
+        declare(queue_type="quorum"),
+        publish(),
+        consume(1),
+        *(reject(tag, requeue=True) for tag in range(1, 22)),
+    ],
     "a stream's arguments on another queue": [
         declare(max_age="1h"),
         declare(),

@@ -251,7 +251,7 @@ async def test_a_quorum_queue_dead_letters_after_twenty_returns(cluster, channel
         ("default", TO_DEAD, 21),
         ("policy", {}, 21),
         ("lifted", TO_DEAD | arguments(delivery_limit=-1), 25),
-        ("nowhere", {}, 25),
+        ("nowhere", {}, 21),
     ):
         await channel.declare(name, arguments(queue_type="quorum") | given, durable=True)
         await streams.fill(channel, b"poison", key=name)

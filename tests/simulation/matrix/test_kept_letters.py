@@ -1,6 +1,7 @@
 """Tests which failures of each protocol leave a kept dead letter, and that copies have them too."""
 
 import asyncio
+from unittest.mock import ANY
 
 import pytest
 
@@ -8,6 +9,7 @@ from node.partition.queues import kept_letters, stored_failures
 from node.protocols.amqp import methods as m
 from tests.simulation.amqp.harness import with_amqp
 from tests.simulation.api.declared import Declared, declared
+from tests.simulation.api.kept import browsed
 from tests.simulation.api.letters import AT_MOST_ONCE, create, outcomes, reject_new
 from tests.simulation.backup.harness import with_backups
 from tests.simulation.mirrors.harness import two_sites
@@ -36,6 +38,23 @@ async def test_basic_reject_discards_and_a_delivery_limit_does_not(
     assert await outcomes(queue) == {expected: 1}
     assert await channel.get("q") is None
     assert (await channel.call(m.QueueDelete(queue="q", if_empty=not requeue))).message_count == 0
+
+
+@pytest.mark.parametrize("has_policy", [False, True])
+@with_amqp(nodes=1)
+async def test_a_quorum_queue_gives_up_a_failing_message_by_default(cluster, *, has_policy):
+    if has_policy:
+        await set_policy(cluster, "^q$", length_max=10)
+    channel = await cluster.channel()
+    await channel.declare("q", {"x-queue-type": "quorum"})
+    channel.publish("q", b"bad")
+    channel.publish("q", b"good")
+    for _ in range(21):
+        job = await channel.get("q")
+        assert job.body == b"bad"
+        channel.send(m.BasicReject(delivery_tag=job.delivery_tag, requeue=True))
+    assert (await channel.get("q")).body == b"good"
+    assert await browsed(Declared(cluster, "q")) == [(b"bad", ANY)]
 
 
 @pytest.mark.parametrize("is_declared", [False, True])

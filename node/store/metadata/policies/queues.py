@@ -165,12 +165,6 @@ def subscription_values(catalog: TopicTables, row: Subscription, matched: Matche
         else:
             defaults[name] = getattr(plain, name)
 
-    # The default limit of the queue's type applies once a policy gives dead letters a destination.
-    has_exchange = matched.policy and matched.policy.settings.HasField("dead_letter_exchange")
-    is_unlimited = limit <= _UNLIMITED and not config.HasField("failed_attempts_max")
-    if has_exchange and is_unlimited and config.declared.HasField("default_delivery_limit"):
-        defaults["delivery_limit"] = config.declared.default_delivery_limit
-
     base = with_source(defaults, DEFAULT) | with_source(own, OWN) | overrides
     names = without_exempt(QUEUE_FIELDS, queue_exemptions(catalog, row))
     return _completed(base, matched, own, config.declared, names) | control_values(config, matched)

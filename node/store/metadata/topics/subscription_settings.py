@@ -416,12 +416,11 @@ def with_defaults(kind: int, settings: bytes) -> pb.SubscriptionConfig:
 
 
 def _default_attempts_max(config: pb.SubscriptionConfig) -> int:
-    """Returns the default attempt limit, which is 0 (none) unless dead letters have a
-    destination."""
+    """Returns the default attempt limit, which is 0 (none) unless there is a dead-letter topic or
+    the queue's type has a limit."""
     if config.dead_letter_topic:
         return _FAILED_ATTEMPTS_MAX
-    has_limit = config.declared.HasField("default_delivery_limit")
-    if has_limit and effective_config(config).HasField("dead_letter_exchange"):
+    if config.declared.HasField("default_delivery_limit"):
         return config.declared.default_delivery_limit + 1
     return 0
 
