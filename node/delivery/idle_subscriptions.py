@@ -36,12 +36,14 @@ from node.log.events.service import EventLog
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.drained_queues import drain_positions
 from node.store.metadata.events.resources import Target
+from node.store.metadata.former_queues import is_topic_of_remnants
 from node.store.metadata.objects.group_records import active_group, empty_generation
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.policies.matching import policies_of
 from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.policies.subjects import owning_queue
 from node.store.metadata.read_only import read_only_state
+from node.store.metadata.remnants import Deletion, DeletionPlan, sparing_letters
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics.model import IdleMark, Subscription, SubscriptionKind, Topic
 from node.store.metadata.topics.subscription_settings import idle_expiry_ms
@@ -342,26 +344,24 @@ class IdleSubscriptions:
         return mark != stored and self._period_ms(row) > GRACE_MS
 
     async def _delete(self, topic: Topic, row: Subscription, digest: bytes) -> None:
-        """Deletes the subscription unless it was altered or used, or has dead letters. Each
-        partition then drops its own state.
-
-        A policy also deletes the topic that was created for a named queue, unless others use that.
-        """
+        """Deletes the subscription unless it was altered or used. Each partition then drops its
+        own state."""
         catalog = self._catalog
+        plan = DeletionPlan.DELETE_ALL
 
-        def command() -> t.DeleteSubscription | t.DeleteTopic:
+        def command() -> Deletion:
             if catalog.subscription_by_id(row.subscription_id) != row or not self._period_ms(row):
                 raise RequestRefused("SUBSCRIPTION_NOT_FOUND", "it was altered or deleted")
             if active_group(catalog, topic, row):
                 raise RequestRefused("OPERATION_CONFLICT", "its group has members again")
-            is_alone = catalog.subscriptions_of(topic.number) == [owning_queue(catalog, topic)]
-            if is_alone and "idle_expiry_ms" in settings_with_policies(catalog, row).by_policy:
-                return t.DeleteTopic(topic_id=topic.topic_id)
-            return t.DeleteSubscription(subscription_id=row.subscription_id)
+            deletion = self._deletion(topic, row)
+            spares_letters = plan is DeletionPlan.SPARE_LETTERS
+            return sparing_letters(catalog, deletion) if spares_letters else deletion
 
         target = Target(catalog, topic, row)
         if row.kind is SubscriptionKind.QUEUE:
-            if not await self.dead_letter_check.have_left(target):
+            plan = await self.dead_letter_check.plan(target)
+            if plan is DeletionPlan.POSTPONE:
                 return
             # A consumer may have come while the dead letters were leaving.
             (use,) = await self._probe.uses(topic, [row], Deadline(_ASK_TIMEOUT_S))
@@ -370,6 +370,17 @@ class IdleSubscriptions:
         async with self.events.deleting(target, target.idle_expiry(self._period_ms(row))):
             await self.access.command(command, c.Done, Deadline(_ASK_TIMEOUT_S))
         logger.info("subscription %s of %s was idle and is deleted", row.name, topic.name)
+
+    def _deletion(self, topic: Topic, row: Subscription) -> Deletion:
+        """A topic ends with its last remnant. A policy also deletes the topic that was created for
+        a named queue, unless others use that."""
+        catalog = self._catalog
+        is_by_policy = "idle_expiry_ms" in settings_with_policies(catalog, row).by_policy
+        is_owner = is_by_policy and owning_queue(catalog, topic) == row
+        is_alone = catalog.subscriptions_of(topic.number) == [row]
+        if is_alone and (is_owner or is_topic_of_remnants(topic)):
+            return t.DeleteTopic(topic_id=topic.topic_id)
+        return t.DeleteSubscription(subscription_id=row.subscription_id)
 
 
 class SubscriptionUseProbe:
@@ -417,6 +428,8 @@ class SubscriptionUseProbe:
         machine = local.store.machine
         if (queue := machine.queues.get(subscription_id)) is not None:
             leader = self._dispatchers.queue_leader(local.group_id, subscription_id)
+            if leader.settings().former_name:  # Nothing uses a remnant.
+                return pb.SubscriptionUse()
             has_consumer = queue.sessions or queue.prepared or leader.supply.watchers
             if has_consumer or leader.lifetime.awaits_delayed():
                 return pb.SubscriptionUse(is_used=True)

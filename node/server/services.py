@@ -397,7 +397,7 @@ class Services:
             router,
             self._access,
             leader,
-            self._consuming.dead_letter_check.have_left,
+            self._consuming.dead_letter_check.plan,
             self._events,
             self._random,
             self._tasks,

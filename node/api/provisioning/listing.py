@@ -26,7 +26,7 @@ from node.messaging.mqtt.mappings.service import OUTBOX_PREFIX
 from node.messaging.queues.replicated.directory import NamedQueue, QueueDirectory
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.copies import is_inert
-from node.store.metadata.former_queues import former_queue
+from node.store.metadata.former_queues import former_queue, is_topic_of_remnants
 from node.store.metadata.listing import scan_topics
 from node.store.metadata.listing_pages import Page
 from node.store.metadata.mirrors.selection import selection_of
@@ -153,7 +153,7 @@ class ResourceListing:
 
     def _topic_role(self, topic: Topic) -> pb.ResourceRole:
         name = topic.name.partition("/")[2]
-        if is_inert(topic) or name.startswith(OUTBOX_PREFIX):
+        if is_inert(topic) or is_topic_of_remnants(topic) or name.startswith(OUTBOX_PREFIX):
             return pb.RESOURCE_ROLE_RESERVED
         is_redis_key = StoredRedisKey.FromString(topic.settings).HasField("redis_key")
         if is_redis_key or name == RETAINED_TOPIC:

@@ -22,6 +22,7 @@ from node.base.rpc.errors import RequestRefused, ignoring
 from node.base.work.pace import in_turns
 from node.log.redis_streams.renaming import StreamRenaming
 from node.messaging.routing.barrier import TopologyBarrier
+from node.store.metadata.former_queues import is_topic_of_remnants
 from node.store.metadata.listing import Scan, key_prefixes, scan_topics
 from node.store.metadata.listing_pages import before_bookmark, bookmark, bookmarked_number
 from node.store.metadata.partition_router import require_topic
@@ -38,7 +39,8 @@ __all__ = ["StreamKeysApi", "StreamRenamingApi", "Topic", "bookmark", "key_of_st
 def key_of_stream(topic: Topic) -> bytes | None:
     """Returns the key under which a Redis client created the topic, or None if none did."""
     stored = own.StoredRedisKey.FromString(topic.settings)
-    return stored.redis_key if stored.HasField("redis_key") else None
+    is_key = stored.HasField("redis_key") and not is_topic_of_remnants(topic)
+    return stored.redis_key if is_key else None
 
 
 @dataclass(eq=False, repr=False)

@@ -27,6 +27,7 @@ from node.partition.commands import (
     RefuseTransfer,
 )
 from node.store.metadata.partition_router import PartitionRouter, propose
+from node.store.metadata.former_queues import is_remnant
 from node.store.replica.local import LocalReplica
 from node.store.storage.disk_watch import DiskRoom
 from node.v1 import command_pb2
@@ -64,7 +65,10 @@ class RedriveReceiver:
         self, local: LocalReplica, request: pb.DeadLettersRequest
     ) -> pb.DeadLettersResponse:
         subscription_id = request.subscription_id
-        if self._router.catalog.is_deleted(subscription_id):
+        catalog = self._router.catalog
+        if catalog.is_deleted(subscription_id) or is_remnant(
+            catalog.subscription_by_id(subscription_id)
+        ):
             raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"{subscription_id} was deleted")
         if local.store.machine.queues.get(subscription_id) is None:
             raise RequestRefused("NO_LEADER", f"{subscription_id} has not begun here yet")

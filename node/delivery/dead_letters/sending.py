@@ -192,7 +192,8 @@ class LetterSender:
         )
 
         def convert(given_up: GivenUp) -> RoutedLetter:
-            letter = routed_letter(given_up, queue, death_origin, settings, route)
+            name = settings.former_name or queue
+            letter = routed_letter(given_up, name, death_origin, settings, route)
             if unnumbered:  # Earlier releases give a letter the same id.
                 prefix = f"{origin.topic_id}/{origin.partition}/{origin.subscription_id}"
                 letter.record.dedup_id = f"{prefix}/{given_up.number}"

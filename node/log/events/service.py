@@ -26,7 +26,7 @@ from node.log.events.unroutable import UnroutableMessages
 from node.log.events.writer import WAIT_S, EventLogWriter
 from node.partition.accounts.account import Cause
 from node.partition.accounts.balance import remaining_records
-from node.store.metadata.events.model import NOT_COUNTED, StoredEvent
+from node.store.metadata.events.model import StoredEvent
 from node.store.metadata.events.resources import Target
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.topic_settings import settings_of
@@ -75,15 +75,14 @@ class EventLog:
     async def deleting(self, target: Target, event: StoredEvent) -> AsyncIterator[None]:
         """Records the event, with the messages that were left, if the block deletes the target."""
         count = await self.count(target)
-        event = replace(event, messages=count.remaining if count else NOT_COUNTED, deleted=True)
         try:
             yield
         except BaseException:  # The deletion itself may have cancelled the caller.
             if target.current() is None:
-                self.add(event)
+                self.add(target.deletion(event, count))
             raise
         if target.current() is None:
-            await self.record(event)
+            await self.record(target.deletion(event, count))
 
     async def count(self, target: Target) -> MessageCount | None:
         """Counts the target's messages, or returns None unless all its partitions answer soon."""
@@ -98,6 +97,7 @@ class EventLog:
                 return None
             total.remaining += answer.remaining
             total.passed += answer.passed
+            total.dead_letters += answer.dead_letters
         return total
 
     async def flush(self, within_s: float = WAIT_S) -> None:
@@ -147,8 +147,10 @@ class EventLog:
         account = machine.account_of(request.subscription_id)
         totals = account.totals if account and account.totals else {}
         passed, _ = totals.get((Cause.SEEK, False), (0, 0))  # False: they are no dead letters.
+        queues = (q for q in machine.queues if request.subscription_id in ("", q.subscription_id))
+        letters = sum(queue.dead_letter_records for queue in queues)
         await self._collect()  # After a deletion, the last drops could no longer be named.
-        return MessageCount(remaining=remaining, passed=passed)
+        return MessageCount(remaining=remaining, passed=passed, dead_letters=letters)
 
 
 def _unsettled(local: LocalReplica, subscription_id: str) -> int:

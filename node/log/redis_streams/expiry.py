@@ -6,8 +6,8 @@ then is its topic deleted. Requests wait meanwhile, and end as for any deleted t
     timer runs ──► due ──► open transactions end ──► EXPIRED is logged ──► topic is deleted
 
 A stream is *due* when its deadline has passed by the *confirmed* time, which lags after a forward
-jump of the clocks. A deadline is *undecided* while the transaction that set it is open. A due
-stream stays usable while the dead letters of its groups wait.
+jump of the clocks. A deadline is *undecided* while the transaction that set it is open. The
+dead letters of the stream's groups outlast it in remnants.
 """
 
 from __future__ import annotations
@@ -40,16 +40,23 @@ from node.partition.commands import ChangeEntries, EntriesChanged
 from node.partition.redis_streams.expiry import EXPIRED, NEVER
 from node.store.metadata.catalog_access import FRESH_S, CatalogAccess
 from node.store.metadata.events.resources import Target
-from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter, propose
+from node.store.metadata.former_queues import is_topic_of_remnants
+from node.store.metadata.partition_router import (
+    LeaderNotReady,
+    PartitionRouter,
+    propose,
+    topic_deleted,
+)
 from node.store.metadata.protection import records_protection
 from node.store.metadata.read_only import read_only_refusal
+from node.store.metadata.remnants import Deletion, DeletionPlan, sparing_letters
 from node.store.metadata.topics.commands import DeleteTopic
 from node.store.metadata.topics.model import Topic
 from node.store.replica.local import LocalReplica
 from node.v1 import entries_pb2 as pb
 
 ChangeStream = Callable[[LocalReplica, pb.ChangeEntriesRequest], Awaitable[pb.EntryResult]]
-MayDelete = Callable[[Target], Awaitable[bool]]
+PlanDeletion = Callable[[Target], Awaitable[DeletionPlan]]
 
 _DELETIONS_AT_ONCE = 128  # Those of shared topics share entries of the controller.
 _FAILURES = (RequestRefused, RaftRefused, ProposalLost, ProposalOutcomeUnknown, LeaderNotReady)
@@ -63,13 +70,13 @@ _AWAIT_REMOVALS = peer_method("expiry.await", Empty, Empty)
 @dataclass(eq=False, repr=False)
 class StreamExpiry:
     """Has a timer for each stream with a deadline that this node leads. `change_entries` proposes
-    the changes that clients request. `may_delete` returns whether all dead letters have left."""
+    the changes that clients request."""
 
     _cluster: Cluster
     _router: PartitionRouter
     _access: CatalogAccess
     _change_entries: ChangeStream
-    _may_delete: MayDelete
+    _plan_deletion: PlanDeletion
     _events: EventLog
     _tasks: TaskGroup
 
@@ -77,7 +84,7 @@ class StreamExpiry:
         self._calls = self._cluster.calls
         self._timers: dict[int, asyncio.TimerHandle] = {}  # by group
         self._removing: set[int] = set()  # the groups for which `_remove` runs; they have no timer
-        self._spared: set[int] = set()  # the due groups that are protected or have dead letters
+        self._spared: set[int] = set()  # the due groups whose deletion must wait
         self._deletions = asyncio.Semaphore(_DELETIONS_AT_ONCE)
         self._calls.serve(_AWAIT_REMOVALS, self._await_removals_here)
         # Every operation on entries or consumer groups checks the deadline first.
@@ -140,8 +147,14 @@ class StreamExpiry:
     def _refuse_if_due(self, local: LocalReplica) -> None:
         """Makes a request to an expired stream retry, until it is deleted or has a new deadline."""
         if _is_due(local) and not (self._is_read_only(local) or local.group_id in self._spared):
+            if self._is_deleted(local):
+                raise topic_deleted()
             self._review(local.group_id)
             raise LeaderNotReady("the key has expired, and is being deleted")
+
+    def _is_deleted(self, local: LocalReplica) -> bool:
+        topic = self._router.catalog.topic(local.topic)
+        return topic is None or is_topic_of_remnants(topic)
 
     def _is_read_only(self, local: LocalReplica) -> bool:
         """A read-only key outlives its deadline until its source deletes it or it is writable."""
@@ -169,6 +182,8 @@ class StreamExpiry:
         elif (deadline_ms := store.machine.entries.expiry.earliest_ms) == NEVER:
             return
         elif _is_due(local):
+            if self._is_deleted(local):
+                return
             self._removing.add(group_id)
             self._start(self._remove(local))
             return
@@ -189,7 +204,7 @@ class StreamExpiry:
         failures = 0
         try:
             while topic := self._router.catalog.topic(local.topic):
-                if not _is_due(local) or self._is_read_only(local):
+                if not _is_due(local) or self._is_read_only(local) or self._is_deleted(local):
                     break
                 try:
                     await self._try_removal(local, topic)
@@ -212,17 +227,33 @@ class StreamExpiry:
         deadline_ms = expiry.deadline_ms  # A client may change it during a wait.
         target = Target(self._router.catalog, topic)
         if deadline_ms == EXPIRED:
-            deletion = DeleteTopic(topic_id=topic.topic_id)
-            event = target.event("KeyExpiry", "the time that a Redis client had set was up")
-            async with self._deletions, self._events.deleting(target, event):
-                await self._access.submit(lambda: deletion, Done, Deadline(HOLD_S))
+            await self._delete(target)
         elif expiry.undecided:
             await await_transactions(store, lambda: bool(expiry.undecided))
-        elif await self._may_delete(target) and not records_protection(self._router.catalog, topic):
+        elif await self._may_delete(target):
             self._spared.discard(local.group_id)
             await propose_change(local, pb.EntryChange(expire_ms=deadline_ms))
         elif _is_due(local) and not _has_expired(local):
             self._spared.add(local.group_id)
+
+    async def _may_delete(self, target: Target) -> bool:
+        if await self._plan_deletion(target) is DeletionPlan.POSTPONE:
+            return False
+        return not records_protection(target.catalog, target.topic)
+
+    async def _delete(self, target: Target) -> None:
+        """Asks for the plan again, because another leader may have logged the expiry."""
+        catalog = self._router.catalog
+        plan = await self._plan_deletion(target)
+        spares_letters = plan is not DeletionPlan.DELETE_ALL
+
+        def command() -> Deletion:
+            deletion = DeleteTopic(topic_id=target.topic.topic_id)
+            return sparing_letters(catalog, deletion) if spares_letters else deletion
+
+        event = target.event("KeyExpiry", "the time that a Redis client had set was up")
+        async with self._deletions, self._events.deleting(target, event):
+            await self._access.submit(command, Done, Deadline(HOLD_S))
 
 
 async def propose_change(local: LocalReplica, change: pb.EntryChange) -> pb.EntryResult:

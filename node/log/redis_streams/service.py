@@ -31,7 +31,7 @@ from node.log.events.service import EventLog
 from node.log.produce.budget import Budget, Gate
 from node.log.produce.send_queues import draining, no_room
 from node.log.redis_streams.batch import EntryBatch, IdOrFailure, NewEntry, added_of, pause_if_large
-from node.log.redis_streams.expiry import MayDelete, StreamExpiry
+from node.log.redis_streams.expiry import PlanDeletion, StreamExpiry
 from node.log.redis_streams.leader import RedisStreamLeader
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import DeletedInDoubt, PartitionRouter
@@ -102,7 +102,7 @@ class RedisStreamService:
         router: PartitionRouter,
         access: CatalogAccess,
         leader: RedisStreamLeader,
-        may_delete: MayDelete,
+        plan_deletion: PlanDeletion,
         events: EventLog,
         random: RandomSource,
         tasks: TaskGroup,
@@ -111,7 +111,7 @@ class RedisStreamService:
         self._gate = gate
         self._router = router
         self._random = random
-        expiry = StreamExpiry(cluster, router, access, leader.change, may_delete, events, tasks)
+        expiry = StreamExpiry(cluster, router, access, leader.change, plan_deletion, events, tasks)
         self.await_removals = expiry.await_removals
         self._deadline = router.offer("entries.deadline", expiry.deadline)
         self._change = router.offer(

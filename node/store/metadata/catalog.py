@@ -38,6 +38,7 @@ from node.store.metadata.shared.model import FIRST_INSTANCE_ID, topic_of_instanc
 from node.store.metadata.sweeps.apply import advance_sweep, wake_all
 from node.store.metadata.sweeps.model import AdvanceSweep, WakeAll
 from node.store.metadata.topics import apply as apply_topics
+from node.store.metadata.topics import apply_remnants
 from node.store.metadata.topics import closing as apply_closing
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics import growth as apply_growth
@@ -75,14 +76,14 @@ class TopicCatalog(MirrorTables, Catalog):
         t.FinishGrowth: apply_growth.finish_growth,
         t.CloseTopics: apply_closing.close_topics,
         t.ReopenTopics: apply_closing.reopen_topics,
-        t.DeleteTopic: apply_topics.delete_topic,
+        t.DeleteTopic: apply_remnants.delete_topic,
         RenameTopic: rename_topic,
         RecordEvents: lambda tables, command: tables.event_log.record_events(command),
         WakeAll: wake_all,
         AdvanceSweep: advance_sweep,
         t.CreateSubscription: apply_topics.create_subscription,
         t.AlterSubscription: apply_topics.alter_subscription,
-        t.DeleteSubscription: apply_topics.delete_subscription,
+        t.DeleteSubscription: apply_remnants.delete_subscription,
         t.SetIdleMarks: apply_topics.set_idle_marks,
         t.AllocateProducerIds: apply_topics.allocate_producer_ids,
         t.AdvanceVersion: apply_topics.advance_version,

@@ -3,6 +3,8 @@
 The topic stays if it has other subscriptions. Policies go on matching it as that queue, so deleting
 the queue changes no record's retention. The mark is part of the topic's stored settings, which
 backups and mirrors copy.
+
+The same mark in the settings of a subscription makes it a remnant (remnants.py).
 """
 
 from __future__ import annotations
@@ -19,15 +21,31 @@ from node.v1.definitions_pb2 import FormerQueue, StoredFormerQueue
 from node.v1.objects_pb2 import QueueDefinition
 from quorumq.v1.admin_pb2 import SubscriptionConfig
 
+REMNANT_PREFIX = "_deleted."
 
-def former_queue(topic_settings: bytes) -> FormerQueue | None:
-    stored = StoredFormerQueue.FromString(topic_settings)
+
+def former_queue(settings: bytes) -> FormerQueue | None:
+    stored = StoredFormerQueue.FromString(settings)
     return stored.former_queue if stored.HasField("former_queue") else None
 
 
-def with_former_queue(topic_settings: bytes, former: FormerQueue) -> bytes:
+def with_former_queue(settings: bytes, former: FormerQueue) -> bytes:
     # Concatenating protobuf messages merges their fields.
-    return topic_settings + StoredFormerQueue(former_queue=former).SerializeToString()
+    return settings + StoredFormerQueue(former_queue=former).SerializeToString()
+
+
+def allows_remnants(tables: TopicTables) -> bool:
+    return tables.counters.machine_version >= features.REMNANTS
+
+
+def is_remnant(row: Subscription | None) -> bool:
+    return row is not None and former_queue(row.settings) is not None
+
+
+def is_topic_of_remnants(topic: Topic) -> bool:
+    """Returns whether a deletion has left the topic behind. A client can also choose such a name,
+    but its topic then has no former one."""
+    return bool(topic.former_names) and f"/{REMNANT_PREFIX}" in topic.name
 
 
 def remember_queue(

@@ -3,6 +3,8 @@
 import asyncio
 import math
 
+from node.store.metadata.former_queues import is_remnant
+from node.store.metadata.listing import topic_rows
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1 import routing_pb2 as routing
@@ -83,6 +85,16 @@ def with_keys(keys):
 async def delete(queue, **conditions):
     request = pb.DeleteQueueRequest(name=queue.name, **conditions)
     return await queue.api.queues.delete_queue(request, ANYONE)
+
+
+def remnants(cluster, node_id=1):
+    """Returns the topic and the name of each subscription that a deletion has left behind."""
+    return [
+        (rows.topic.name, row.name)
+        for rows in topic_rows(cluster.nodes[node_id].broker.catalog)
+        for row in rows.subscriptions
+        if is_remnant(row)
+    ]
 
 
 async def restart(cluster):

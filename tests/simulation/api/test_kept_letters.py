@@ -21,6 +21,7 @@ from tests.simulation.api.letters import (
     into,
     outcomes,
     reject_new,
+    remnants,
     restart,
     wait_reason,
     with_keys,
@@ -196,11 +197,12 @@ async def test_one_full_destination_of_two_neither_stops_the_queue_nor_loses_its
 
 @pytest.mark.parametrize(("target", "stays"), [({}, False), (into("missing"), True)])
 @with_api(nodes=1)
-async def test_only_letters_with_a_target_keep_an_expiring_queue(cluster, *, target, stays):
+async def test_only_letters_with_a_target_outlast_an_expiring_queue(cluster, *, target, stays):
     queue = await declared(cluster, idle_expiry_ms=5_000, **target)
     await reject_new(queue, b"bad")
     await asyncio.sleep(30)
-    assert await queue.exists() == stays
+    assert not await queue.exists()
+    assert bool(remnants(cluster)) == stays
 
 
 @pytest.mark.exhaustive

@@ -1,15 +1,17 @@
-"""Tests that every automatic deletion waits for dead letters, and follows once they have left."""
+"""Tests that every automatic deletion happens when it is due, and loses no waiting dead letter."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
+from node.base.rpc.errors import RequestRefused
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import queues_pb2 as pb
 from tests.simulation.amqp.harness import with_amqp
 from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import Declared, declared, numbers
-from tests.simulation.api.letters import into
+from tests.simulation.api.letters import into, remnants
 from tests.simulation.matrix.clients import with_every_client
 from tests.simulation.mqtt.device import queue_of
 from tests.simulation.mqtt.harness import with_mqtt
@@ -32,14 +34,19 @@ def subscription_of(cluster, topic, name):
     return found and catalog.subscription_by_name(found.number, name)
 
 
-async def assert_waits(cluster, topic, name, letters):
-    """The queue outlasts its expiry and a restart, until `dead` exists and has its letters."""
-    for _ in range(2):
-        await asyncio.sleep(25)
-        assert subscription_of(cluster, topic, name)
-        await restart_all(cluster)
+async def assert_outlast(cluster, topic, name, letters):
+    """The queue expires. Its letters survive a restart, and go to `dead` once that exists."""
+    await asyncio.sleep(25)
+    assert not subscription_of(cluster, topic, name)
+    await restart_all(cluster)
+    await asyncio.sleep(25)
+    await assert_arrive(cluster, letters)
+
+
+async def assert_arrive(cluster, letters):
+    assert remnants(cluster)
     dead = await declared(cluster, "dead")
-    await cluster.until(lambda: not subscription_of(cluster, topic, name), "the deletion")
+    await cluster.until(lambda: not remnants(cluster), "the end of the remnants")
     assert sorted(await dead.values()) == letters
 
 
@@ -52,7 +59,7 @@ async def test_a_declared_queue(cluster, *, partitions):
     for value in numbers(5):
         await Declared(cluster, "q").publish(value, key=value)
     await set_policy(cluster, "^q$", idle_expiry_ms=5_000)
-    await assert_waits(cluster, "q", "queue", numbers(5))
+    await assert_outlast(cluster, "q", "queue", numbers(5))
 
 
 @with_api(nodes=1)
@@ -66,7 +73,7 @@ async def test_a_plain_subscription(cluster):
     queue = Declared(cluster, "t")
     await queue.publish(*numbers(5))
     await queue.settle(await queue.get(5), dead_letter={})
-    await assert_waits(cluster, "t", "queue", numbers(5))
+    await assert_outlast(cluster, "t", "queue", numbers(5))
 
 
 @with_every_client
@@ -77,30 +84,25 @@ async def test_the_queues_of_every_protocol(clients):
     await set_policy(cluster, "^q-", **settings)
     for queue in queues:
         await Declared(cluster, queue.topic).publish(queue.topic.encode())
-
-    def remaining():
-        return [one for one in queues if subscription_of(cluster, one.topic, one.subscription)]
-
     await asyncio.sleep(25)
-    assert remaining() == queues
-    dead = await declared(cluster, "dead")
-    await cluster.until(lambda: not remaining(), "the deletions")
-    assert sorted(await dead.values()) == sorted(one.topic.encode() for one in queues)
+    assert not any(subscription_of(cluster, one.topic, one.subscription) for one in queues)
+    await assert_arrive(cluster, sorted(one.topic.encode() for one in queues))
 
 
 @with_redis(nodes=1)
-async def test_a_redis_key_stays_usable_beyond_its_deadline(cluster):
+async def test_a_redis_key(cluster):
     client = cluster.connect()
     await client.call("XGROUP", "CREATE", "s", "g", 0, "MKSTREAM")
     await set_policy(cluster, "^s$", message_ttl_ms=0, **AT_LEAST_ONCE, **into("dead"))
     await client.call("XADD", "s", "*", "f", "v")
     await client.call("EXPIRE", "s", 2)
-    await asyncio.sleep(10)
-    assert await client.call("TTL", "s") == 0
+    await asyncio.sleep(3)
+    assert (await client.call("EXISTS", "s"), await client.call("KEYS", "*")) == (0, [])
     await client.call("XADD", "s", "*", "f", "w")
+    assert (await client.call("XLEN", "s"), await client.call("TTL", "s")) == (1, -1)
     dead = await declared(cluster, "dead")
-    await cluster.until(lambda: not subscription_of(cluster, "s", "g"), "the deletion")
-    assert (await client.call("EXISTS", "s"), len(await dead.values())) == (0, 2)
+    await cluster.until(lambda: not remnants(cluster), "the end of the remnant")
+    assert len(await dead.values()) == 1
 
 
 @with_mqtt(nodes=1)
@@ -113,18 +115,31 @@ async def test_an_mqtt_session(cluster):
     await api_of(cluster).admin.alter_subscription(request, ANYONE)
     await set_policy(cluster, "^mqtt", length_max=0)
     await Declared(cluster, topic).publish(*numbers(5), subject="t")
-    await assert_waits(cluster, topic, "queue", numbers(5))
+    await assert_outlast(cluster, topic, "queue", numbers(5))
+
+
+@pytest.mark.parametrize("clean_start", [False, True])
+@with_mqtt(nodes=1)
+async def test_an_mqtt_client_that_returns_gets_a_new_session(cluster, *, clean_start):
+    await (await cluster.resume("device", session_expiry=5)).disconnect()
+    topic = queue_of(cluster, "device").topic.removeprefix("default/")
+    await set_policy(cluster, "^mqtt", length_max=0, **into("dead"))
+    await Declared(cluster, topic).publish(*numbers(5), subject="t")
+    await asyncio.sleep(1 if clean_start else 6)
+    await cluster.connect("device", clean_start=clean_start)
+    await assert_arrive(cluster, numbers(5))
 
 
 @with_api(nodes=1)
-async def test_a_later_letter_that_waits_keeps_an_unused_queue(cluster):
-    settings = {"message_ttl_ms": 0, "idle_expiry_ms": 1_000, "dead_letter_exchange": ""}
-    queue = await declared(cluster, **settings, **AT_LEAST_ONCE)
-    await queue.publish(b"0", subject="first")
-    await asyncio.sleep(5)
-    await queue.publish(b"1", subject="dead")
-    await declared(cluster, "first")
-    await assert_waits(cluster, "q", "queue", [b"1"])
+async def test_a_steady_flow_of_waiting_letters_keeps_no_queue(cluster):
+    queue = await declared(cluster, message_ttl_ms=0, idle_expiry_ms=1_000, **into("dead"))
+    for value in numbers(400):
+        if not await queue.exists():
+            return
+        with suppress(RequestRefused):
+            await queue.publish(value)
+        await asyncio.sleep(0.005)
+    pytest.fail("the queue is still there")
 
 
 @pytest.mark.exhaustive

@@ -20,6 +20,7 @@ from node.base.background.timing import wait_at_most
 from node.base.rpc.call import Deadline
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
 from node.partition.offset_bits import first_bit, range_bits, ranges_of
+from node.partition.queues.rows import below as offsets_below
 from node.partition.queues.update import LetterCopies, LetterRoute, QueueUpdate
 from node.store.metadata.topics.subscription_settings import QueueSettings
 
@@ -58,16 +59,24 @@ class DeadLetterProgress(LeaderPart):
 
     def may_be_in_transit(self, below_offset: int) -> bool:
         """Returns whether records below the offset may be on their way to another queue, or any
-        dead letter waits for its destination. No automatic deletion takes place meanwhile."""
+        dead letter waits for its destination."""
         if self.waiting_below or self.can_resume:
             return True
         if self._queue.kept_letters.resumed_records and self._queue.dead_letters:
             return True  # Resumed letters are settled.
         if self._queue.settled.floor >= below_offset:
             return False  # All of them are settled.
+        return bool(self._queue.dead_letters) or self.may_give_up(below_offset)
+
+    def may_give_up(self, below_offset: int) -> bool:
+        """Returns whether records below the offset may be about to expire or to be evicted, and
+        so to become dead letters."""
         scheduler = self._scheduler
         is_removing = scheduler.plan.removes_records or scheduler.backlog.expiry.expired_rows
-        return bool(self._queue.dead_letters or (is_removing and self._settings().gives_up_expired))
+        if not (is_removing and self._settings().gives_up_expired):
+            return False
+        waiting = (offsets_below(row, below_offset) for row in self._queue.waiting.values())
+        return self._queue.cursor < below_offset or any(waiting)
 
     @property
     def keeps_letters(self) -> bool:
@@ -170,9 +179,13 @@ class DeadLetterProgress(LeaderPart):
                 self._wake()
             await self._new_waiter()
 
-    async def until_moved(self, below: int) -> None:
-        """Returns when no dead letter with a lower number is left, or the leader has ended."""
-        while self._queue.dead_letters.first_number < below and not self._has_ended:
+    async def until_moved_or_kept(self, below: int) -> None:
+        """Returns when each dead letter with a lower number has left or counts as kept, or the
+        leader has ended."""
+        letters = self._queue.dead_letters
+        while letters.first_number < below and not self._has_ended:
+            if letters.count_as_kept and letters.attempted >= below:
+                return
             await self._new_waiter()
 
     async def await_letter(self, number: int, deadline: Deadline) -> bool:

@@ -22,6 +22,8 @@ from node.delivery.queue.leader.dead_letter_progress import DeadLetterProgress
 from node.delivery.queue.leader.gate import DeliveryGate
 from node.delivery.unused import expires_in_ms
 from node.partition.commands import MarkIdle
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.former_queues import allows_remnants
 from node.store.metadata.topics.subscription_settings import QueueRules
 from node.store.replica import codec
 from node.store.replica.local import LocalReplica
@@ -41,15 +43,16 @@ class Usage(Enum):
     """A queue moves between IN_USE and UNUSED, until it becomes ABANDONED for good."""
 
     IN_USE = auto()
-    UNUSED = auto()  # It is due for deletion, but stays usable while its dead letters leave.
-    ABANDONED = auto()  # The leader admits no consumer until the queue is deleted.
+    UNUSED = auto()  # It is due for deletion, but stays usable while its dead letters move.
+    ABANDONED = auto()  # The leader admits no consumer. It deletes the queue, unless a remnant.
 
 
 class QueueLifetime(LeaderPart):
     """Measures idleness in the time that this leader has run, continuing from the QueueIdleMark.
 
-    The dead letters of messages that were stored after the queue became unused delay its deletion
-    only if they cannot move. Otherwise a busy exchange would keep it for ever.
+    The messages that were stored after the queue became unused do not delay its deletion. Otherwise
+    a busy exchange would keep it for ever. Nor do dead letters that must wait, which stay in a
+    remnant.
     """
 
     def __init__(
@@ -58,8 +61,10 @@ class QueueLifetime(LeaderPart):
         dead_letters: DeadLetterProgress,
         mark: QueueIdleMark,
         gate: DeliveryGate,
+        catalog: TopicCatalog,
     ) -> None:
         super().__init__(context)
+        self._catalog = catalog
         self._gate = gate
         self.usage = Usage.IN_USE
         self.pull_count = 0  # It includes pulls that found nothing, which leave no session.
@@ -99,6 +104,8 @@ class QueueLifetime(LeaderPart):
     @property
     def needs_ticks(self) -> bool:
         """False if neither the rules nor earlier ones leave anything to measure."""
+        if self._settings().former_name:
+            return False
         rules = self._settings().rules
         can_expire = rules is not None and (rules.auto_delete or rules.idle_expiry_ms is not None)
         return can_expire or self.usage != Usage.IN_USE or self._mark.is_set
@@ -157,6 +164,8 @@ class QueueLifetime(LeaderPart):
 
     def abandon_if_due(self, elapsed_ms: int = 0) -> bool:
         """Lets this much time pass, and returns whether the queue is then abandoned."""
+        if self._settings().former_name:
+            self.usage = Usage.ABANDONED
         rules = self._rules()
         # The leader cannot see consumers of other partitions.
         if rules is not None and self.usage != Usage.ABANDONED and is_only_partition(self._store):
@@ -217,7 +226,11 @@ class QueueLifetime(LeaderPart):
             return Usage.IN_USE
         if self.usage == Usage.IN_USE:
             self._unused_at_offset = self._store.machine.stable_offset
-        is_draining = self._dead_letters.may_be_in_transit(self._unused_at_offset)
+        letters = self._dead_letters
+        if letters.waiting_below and allows_remnants(self._catalog):
+            is_draining = letters.may_give_up(self._unused_at_offset)
+        else:
+            is_draining = letters.may_be_in_transit(self._unused_at_offset)
         return Usage.UNUSED if is_draining else Usage.ABANDONED
 
     def _measure_idleness(self, rules: QueueRules, elapsed_ms: int) -> bool:

@@ -143,7 +143,9 @@ class QueueLeader:
         self.activity = ActivityMeter(context)
         self.dead_letters = DeadLetterProgress(context, self.wake_later)
         self.idle_mark = QueueIdleMark(local, queue.number)
-        self.lifetime = QueueLifetime(context, self.dead_letters, self.idle_mark, self.gate)
+        self.lifetime = QueueLifetime(
+            context, self.dead_letters, self.idle_mark, self.gate, node.catalog
+        )
 
         # These manage the sessions and the leases that they hold.
         self.lease_expiry = LeaseExpiry(queue.leases)

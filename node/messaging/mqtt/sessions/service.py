@@ -47,6 +47,7 @@ from node.partition.mqtt_session import ROOT_OWNER as ROOT_OWNER
 from node.store.metadata.events.model import EventCaller, StoredEvent
 from node.store.metadata.events.resources import Target
 from node.store.metadata.partition_router import PartitionRouter, topic_deleted
+from node.store.metadata.remnants import DeletionPlan
 from node.v1 import mqtt_sessions_pb2 as pb
 
 OPEN_S = 20.0
@@ -147,10 +148,9 @@ class PersistentSessions:
                 if (session := await self._open(queue, change, receiver, deadline)) is not None:
                     return session
                 # The stored session has ended. The next attempt creates a new one, so dead letters
-                # get a moment to leave, but cannot keep the client out.
-                await self._drain(queue)
+                # cannot keep the client out.
                 describe = partial(_clean_start_event, user) if clean_start else self._expiry_event
-                await self._delete(queue, describe)
+                await self._delete(queue, describe, can_wait=False)
                 if not expiry_s:
                     return None
             except RequestRefused as refused:
@@ -283,17 +283,20 @@ class PersistentSessions:
         with suppress(RequestRefused):  # The leader finds out later.
             await self._abandon(key, epoch)
 
-    async def _delete(self, queue: NamedQueue, describe: Callable[[Target], StoredEvent]) -> None:
-        if (target := Target.of_subscription(self._router.catalog, queue.subscription_id)) is None:
+    async def _delete(
+        self, queue: NamedQueue, describe: Callable[[Target], StoredEvent], *, can_wait: bool
+    ) -> None:
+        """Deletes an ended session. If it `can_wait`, its dead letters may postpone that."""
+        catalog = self._router.catalog
+        if (target := Target.of_subscription(catalog, queue.subscription_id)) is None:
             return
-        delete = partial(self._declarations.delete, queue)
+        plan = await self._dead_letter_check.plan(target)
+        if target.is_remnant or (plan is DeletionPlan.POSTPONE and can_wait):
+            return
+        spares_letters = plan is not DeletionPlan.DELETE_ALL
+        delete = partial(self._declarations.delete, queue, spares_letters=spares_letters)
         async with self._events.deleting(target, describe(target)):
             await self._delete_unbound(queue, delete, BrokerCall())
-
-    async def _drain(self, queue: NamedQueue) -> bool:
-        """Waits briefly for the queue's dead letters, and returns whether they have left."""
-        target = Target.of_subscription(self._router.catalog, queue.subscription_id)
-        return target is None or await self._dead_letter_check.have_left(target)
 
     def _expiry_event(self, target: Target) -> StoredEvent:
         """Describes an expiry, whose cause is a policy if its limit is below the client's."""
@@ -305,15 +308,14 @@ class PersistentSessions:
         return target.event("SessionExpiry", "the client was offline when its session expired")
 
     async def _delete_ended(self, number: int, subscription_id: str) -> None:
-        """Deletes the session in the topic with this number, unless it has dead letters. An empty
-        id matches any session."""
+        """Deletes the session in the topic with this number. An empty id matches any session."""
         topic = self._router.catalog.topic(number)
         if not topic:
             return
         for queue in list(self._declarations.directory.of_topic(topic.name)):
             is_meant = subscription_id in ("", queue.subscription_id)
-            if is_meant and client_id_of(queue) is not None and await self._drain(queue):
-                await self._delete(queue, self._expiry_event)
+            if is_meant and client_id_of(queue) is not None:
+                await self._delete(queue, self._expiry_event, can_wait=True)
 
     async def _serve_push(self, push: pb.MqttPush) -> pb.MqttPushResults:
         """Passes pushed records to their connections. UNSPECIFIED means that one is not here."""

@@ -16,6 +16,7 @@ from functools import partial
 
 from google.protobuf.field_mask_pb2 import FieldMask
 
+from cluster.controller.commands import Done
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.delivery.subscriptions.service import AdminSubscriptions
@@ -36,6 +37,7 @@ from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
 from node.store.metadata.partition_router import full_name
 from node.store.metadata.policies.matching import ResourceKind, Subject
 from node.store.metadata.policies.subjects import named_subject, queue_kind
+from node.store.metadata.remnants import Deletion, sparing_letters
 from node.store.metadata.routing.filter_index import FILTERS_ATTRIBUTE, without_a_portion
 from node.store.metadata.subscription_names import named_subscription
 from node.store.metadata.topics import commands as t
@@ -193,10 +195,16 @@ class QueueDeclarations:
         await self._objects.write(make, Deadline.of(call))
 
     async def delete(
-        self, queue: NamedQueue, call: Call, closed: tuple[ClosedTopic, ...] = ()
+        self,
+        queue: NamedQueue,
+        call: Call,
+        closed: tuple[ClosedTopic, ...] = (),
+        *,
+        spares_letters: bool = False,
     ) -> None:
         """Deletes what was created for the queue, but no topic that others need. It deletes no
-        message if one of the `closed` topics has been reopened."""
+        message if one of the `closed` topics has been reopened. With `spares_letters`, the queue's
+        dead letters stay in a remnant."""
         topic = self._catalog.topic_by_id(queue.topic_id)
         if topic is None:
             return
@@ -205,6 +213,9 @@ class QueueDeclarations:
                 await self._remove_most_filters(queue, call)
             if not queue.owns_subscription:
                 await self._objects.delete(partial(self._object_of, queue), Deadline.of(call))
+            elif spares_letters:
+                make = partial(self._sparing_deletion, queue, closed)
+                await self._subscriptions.access.command(make, Done, Deadline.of(call))
             elif self.topic_deleted_with(queue):
                 request = pb.DeleteTopicRequest(name=topic.name, topic_id=topic.topic_id)
                 await self._topics.delete_topic(request, call, closed=closed)
@@ -231,6 +242,14 @@ class QueueDeclarations:
         if queue.is_stream:
             return bool(self._catalog.queues_of(topic.number))
         return len(needed_subscriptions(self._catalog, topic, self._wall_ms())) > 1
+
+    def _sparing_deletion(self, queue: NamedQueue, closed: tuple[ClosedTopic, ...]) -> Deletion:
+        deletion: Deletion
+        if topic := self.topic_deleted_with(queue):
+            deletion = t.DeleteTopic(topic_id=topic.topic_id, closed=closed)
+        else:
+            deletion = t.DeleteSubscription(subscription_id=queue.subscription_id, closed=closed)
+        return sparing_letters(self._catalog, deletion)
 
     async def _remove_most_filters(self, queue: NamedQueue, call: Call) -> None:
         """Removes MQTT filters in portions, since thousands at once would stall every node."""

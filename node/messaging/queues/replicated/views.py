@@ -18,7 +18,7 @@ from node.base.background.keyed_tasks import KeyedTasks
 from node.base.background.timing import wait_at_most
 from node.base.consent import counted_ends
 from node.base.rpc.errors import RequestRefused
-from node.delivery.dead_letters.check import DEAD_LETTERS_WAIT_S
+from node.delivery.dead_letters.check import DEAD_LETTERS_WAIT_S, clear_remnant
 from node.delivery.queue.leader.lifetime import Usage, abandoned
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.leader.registry import DispatcherRegistry, view_queue
@@ -32,6 +32,7 @@ from node.partition import commands
 from node.partition.accounts.balance import balance_of
 from node.partition.queues.queue import Queue
 from node.store.metadata.events.resources import LAST_CONSUMER_LEFT, Target
+from node.store.metadata.former_queues import is_remnant
 from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter, propose
 from node.store.metadata.read_only import read_only_refusal, require_writable
 from node.store.replica.local import LocalReplica
@@ -112,7 +113,8 @@ class QueueViews:
         if leader.lifetime.abandon_if_due():
             # The caller may want to declare the queue again, so it must be gone first.
             await self._delete(local, leader)
-            if self.router.catalog.subscription_by_id(subscription_id) is not None:
+            row = self.router.catalog.subscription_by_id(subscription_id)
+            if row is not None and not is_remnant(row):
                 raise NotLeader("leadership was lost before the queue was deleted")
             raise abandoned()
         return leader
@@ -189,12 +191,16 @@ class QueueViews:
         self._deletions.start(name, lambda: reap("queue", {name: leader}, delete))
 
     async def _delete(self, local: LocalReplica, leader: QueueLeader) -> None:
-        await _route_dead_letters(leader)
+        if leader.settings().former_name:
+            await clear_remnant(leader)
+            return
+        have_left = await _route_dead_letters(leader)
         await local.group.read_index()  # The queue may be in use under a newer leader.
         queue = self.declarations.directory.of_subscription(leader.queue.subscription_id)
         target = Target.of_subscription(self.router.catalog, leader.queue.subscription_id)
         if queue is None or target is None or leader.has_ended:
             return
+        spares_letters = not have_left or leader.dead_letters.waiting_below > 0
         expiry = target.limits().values.get("idle_expiry_ms")
         is_auto_delete = queue.subscription_config.declared.auto_delete
         if expiry is None or (is_auto_delete and leader.consumers.presence.had_consumer):
@@ -202,7 +208,7 @@ class QueueViews:
         else:
             event = target.idle_expiry(expiry.value)
         async with self.events.deleting(target, event):
-            await self.declarations.delete(queue, BrokerCall())
+            await self.declarations.delete(queue, BrokerCall(), spares_letters=spares_letters)
 
 
 def _is_drained(leader: QueueLeader) -> bool:
@@ -312,7 +318,8 @@ async def _may_find_match(leader: QueueLeader, consumer: AttachedConsumer) -> bo
     return True
 
 
-async def _route_dead_letters(leader: QueueLeader) -> None:
-    """Gives the present dead letters some time to leave, since they would go with the queue."""
+async def _route_dead_letters(leader: QueueLeader) -> bool:
+    """Gives the present dead letters some time to leave, and returns whether they have."""
     below = leader.queue.next_dead_letter
-    await wait_at_most(DEAD_LETTERS_WAIT_S, leader.dead_letters.until_moved(below))
+    await wait_at_most(DEAD_LETTERS_WAIT_S, leader.dead_letters.until_moved_or_kept(below))
+    return leader.queue.dead_letters.first_number >= below

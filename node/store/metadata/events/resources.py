@@ -10,8 +10,9 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from node.store.metadata.copies import former_names
-from node.store.metadata.events.model import EventResource, Scope, StoredEvent
+from node.store.metadata.events.model import NOT_COUNTED, EventResource, Scope, StoredEvent
 from node.store.metadata.events.names import QUEUE_SUBSCRIPTION, queue_resource, topic_resource
+from node.store.metadata.former_queues import is_remnant, is_topic_of_remnants
 from node.store.metadata.policies.matching import Matched, policies_of
 from node.store.metadata.policies.precedence import OPERATOR, POLICY, Settings
 from node.store.metadata.policies.queues import subscription_values
@@ -20,6 +21,7 @@ from node.store.metadata.policies.topics import topic_values
 from node.store.metadata.subscription_names import subscription_name
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.store.metadata.topics.tables import TopicTables
+from node.v1.event_log_pb2 import MessageCount
 
 LAST_CONSUMER_LEFT = "it had auto-delete, and its last consumer left"
 
@@ -58,6 +60,18 @@ class Target(NamedTuple):
 
     def current(self) -> Target | None:
         """Looks the target up in the catalog again. Returns None if it has been deleted."""
+        return None if self.remnant() else self._stored()
+
+    def remnant(self) -> Target | None:
+        """Returns what a deletion of the target has left behind for the sake of dead letters."""
+        now = self._stored()
+        return now if now is not None and now.is_remnant and not self.is_remnant else None
+
+    @property
+    def is_remnant(self) -> bool:
+        return is_remnant(self.subscription) or is_topic_of_remnants(self.topic)
+
+    def _stored(self) -> Target | None:
         if self.subscription is not None:
             return self.of_subscription(self.catalog, self.subscription.subscription_id)
         topic = self.catalog.topic(self.topic.number)
@@ -98,7 +112,22 @@ class Target(NamedTuple):
         resource_id = self.topic.topic_id if row is None else row.subscription_id
         return StoredEvent(operation, self.resource(), resource_id, detail=detail, policy=policy)
 
+    def deletion(self, event: StoredEvent, count: MessageCount | None) -> StoredEvent:
+        """Completes the event of a deletion that has happened. `count` is from just before it."""
+        event = replace(event, deleted=True, messages=count.remaining if count else NOT_COUNTED)
+        if (remnant := self.remnant()) is None:
+            return event
+        if count:
+            event = replace(event, messages=max(0, count.remaining - count.dead_letters))
+        place = remnant.topic.name
+        if remnant.subscription is not None:
+            place = f"subscription {remnant.subscription.name} of {place}"
+        details = filter(None, (event.detail, f"its dead letters stay in {place}"))
+        return replace(event, detail="; ".join(details))
+
     def idle_expiry(self, period_ms: int) -> StoredEvent:
+        if self.is_remnant:
+            return self.event("IdleExpiry", "the dead letters of the deleted queue have gone")
         policy = self.limits().policy_of(["idle_expiry_ms"])
         return self.event("IdleExpiry", unused_for(period_ms), policy)
 

@@ -18,6 +18,7 @@ from dataclasses import replace
 from cluster.controller.commands import CatalogReply, Done
 from node.store.metadata import kinds
 from node.store.metadata.copies import confines_copies
+from node.store.metadata.former_queues import is_remnant
 from node.store.metadata.mirrors import definitions, keys
 from node.store.metadata.mirrors.commands import CopyRows, MirroredRow
 from node.store.metadata.mirrors.model import COPYING_PHASES, DIFFERS, Origin, StoredMirror
@@ -191,6 +192,8 @@ class _RowCopier:
         if row is not None and row.source_id != source.subscription_id:
             kinds.SUBSCRIPTION.remove(tables, row)  # The source has reused the name.
             row = None
+        if row is None and is_remnant(source):  # It has got another name.
+            row = tables.copied_subscription(self._mirror, source.subscription_id)
         if row is None:
             if not topic.is_shared:
                 self._topics.make_room(lambda: _lacks_subscriptions(tables, topic, source))
@@ -206,6 +209,7 @@ class _RowCopier:
             assert row is not None, f"{source.name} was not created"
         copy = replace(
             row,
+            name=source.name,
             settings=source.settings,
             settings_version=row.settings_version + (0 if row.settings == source.settings else 1),
             created_at_ms=source.created_at_ms,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from google.protobuf.message import DecodeError
 
-from node.store.metadata.former_queues import former_queue
+from node.store.metadata.former_queues import former_queue, is_remnant, is_topic_of_remnants
 from node.store.metadata.holding_queues import held_for
 from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
 from node.store.metadata.policies.matching import ResourceKind, Subject
@@ -44,7 +44,7 @@ def queue_subject(catalog: TopicTables, row: Subscription) -> Subject | None:
     addresses as TOPIC::SUBSCRIPTION, because doing that must neither lift nor add a limit.
     """
     topic = catalog.topic(row.topic)
-    if topic is None or held_for(catalog, topic.name):
+    if topic is None or held_for(catalog, topic.name) or is_remnant(row):
         return None
     subject = _named_queue(catalog, topic, row)
     return subject and subject._replace(provenance=provenance_of(catalog, topic))
@@ -71,7 +71,7 @@ def topic_subject(catalog: TopicTables, topic: Topic) -> Subject | None:
 
     A topic that was created for a queue counts as that queue, even after its deletion.
     """
-    if topic.is_internal:
+    if topic.is_internal or is_topic_of_remnants(topic):
         return None
     if (row := owning_queue(catalog, topic)) is not None:
         return queue_subject(catalog, row)

@@ -285,6 +285,8 @@ class SharedTopics:
                 self._update_counters(subscriptions=self.counters.subscriptions + 1)
                 if _is_queue(row):
                     shared.queue_count += 1
+            else:  # Its name may change.
+                del shared.subscription_by_name[shared.subscriptions[row.number].name]
             shared.subscriptions[row.number] = row
             shared.subscription_by_name[row.name] = row
             self._by_subscription[row.number] = shared

@@ -111,14 +111,22 @@ class ReopenTopics(CatalogCommand):
     closed: tuple[ClosedTopic, ...]
 
 
+class AlterSubscription(CatalogCommand):
+    subscription_id: str
+    settings_version: int
+    settings: bytes
+
+
 class DeleteTopic(CatalogCommand):
     """Deletes a topic with its groups. A repeat succeeds.
 
     The deletion is refused unless the topics in `closed` have stayed closed, and it reopens them.
+    The queues in `remnants` stay with these settings, for their dead letters (see remnants.py).
     """
 
     topic_id: str
     closed: tuple[ClosedTopic, ...] = ()
+    remnants: tuple[AlterSubscription, ...] = ()
 
 
 class CreateSubscription(CatalogCommand):
@@ -131,17 +139,12 @@ class CreateSubscription(CatalogCommand):
     start: bytes = b""
 
 
-class AlterSubscription(CatalogCommand):
-    subscription_id: str
-    settings_version: int
-    settings: bytes
-
-
 class DeleteSubscription(CatalogCommand):
     """Deletes a subscription. A repeat is refused with SUBSCRIPTION_NOT_FOUND."""
 
     subscription_id: str
     closed: tuple[ClosedTopic, ...] = ()  # as in DeleteTopic
+    remnants: tuple[AlterSubscription, ...] = ()  # likewise; it has at most this subscription
 
 
 class SetIdleMarks(CatalogCommand):

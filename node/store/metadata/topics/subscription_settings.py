@@ -19,6 +19,7 @@ from node.base.records.ingest import HEADER_NAME_BYTES_MAX, SUBJECT_BYTES_MAX
 from node.base.rpc.errors import RequestRefused, check_within, not_enabled
 from node.base.rpc.field_masks import refuse_unknown_fields
 from node.partition.queues.update import backoff_ms
+from node.store.metadata.former_queues import former_queue
 from node.store.metadata.topics.delivery_controls import (
     CONTROL_FIELDS,
     RateLimit,
@@ -199,6 +200,7 @@ class QueueSettings:
     by_policy: frozenset[str] = frozenset()  # the fields of PolicySettings that a policy decides
     pause_end_ms: int = 0  # a wall time, which may have passed, or UNTIL_RESUMED
     rate: RateLimit | None = None
+    former_name: str = ""  # It is set for a remnant, which only holds a deleted queue's letters.
 
     def is_paused(self, wall_ms: int) -> bool:
         return wall_ms < self.pause_end_ms
@@ -228,13 +230,16 @@ class QueueSettings:
 
     @property
     def keeps_dead_letters(self) -> bool:
-        return self.gives_up_expired or bool(self.dead_letter_topic)
+        return self._has_exchange or bool(self.dead_letter_topic)
 
     @property
     def gives_up_expired(self) -> bool:
         """Whether expired records become dead letters."""
-        has_exchange = self.rules is not None and self.rules.dead_letter_exchange is not None
-        return self.dead_letter_expired or has_exchange
+        return (self.dead_letter_expired or self._has_exchange) and not self.former_name
+
+    @property
+    def _has_exchange(self) -> bool:
+        return self.rules is not None and self.rules.dead_letter_exchange is not None
 
     @property
     def delay_ms(self) -> int | None:
@@ -269,6 +274,7 @@ _DERIVED_FIELDS = (
     "by_policy",
     "pause_end_ms",
     "rate",
+    "former_name",
 )
 _QUEUE_FIELDS = tuple(f.name for f in fields(QueueSettings) if f.name not in _DERIVED_FIELDS)
 _FIELDS = {
@@ -441,6 +447,8 @@ def queue_settings(settings: bytes) -> QueueSettings:
     limit = wide_delivery_limit(declared)
     if limit and not pb.SubscriptionConfig.FromString(settings).HasField("failed_attempts_max"):
         values["failed_attempts_max"] = limit + 1  # The limit counts only redeliveries.
+    if former := former_queue(settings):
+        values["former_name"] = former.name
     values["is_quorum"] = config.declared.shows_delivery_count
     parsed = QueueSettings(**values, rules=rules_of(declared), is_declared=True)
     return with_ack_timeout(parsed, declared.ack_timeout_ms)
