@@ -19,16 +19,17 @@ from node.api.auth.permissions import Action, Permission
 from node.api.context import RequestContext
 from node.api.queues.census import QueueCensus, QueueTotals
 from node.api.queues.listing import QueueListing
-from node.api.queues.named_queues import NamedQueueApi
+from node.api.queues.named_queues import NamedQueueApi, QueueOwner
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.paging import PAGE_SIZE_MAX
+from node.delivery.subscriptions.records import AdminRecords
 from node.messaging.queues.replicated.directory import NamedQueue as Queue
 from node.messaging.queues.service import NamedQueues
 from node.messaging.queues.spec import QueueChange, QueueSpec
 from node.store.metadata.listing import key_prefixes, scan_queue_keys
 from node.store.metadata.topics.model import namespace_of
 from node.v1.objects_pb2 import AuditedQueue
-from quorumq.v1 import queues_pb2
+from quorumq.v1 import admin_pb2, queues_pb2
 from quorumq.v1.admin_pb2 import SubscriptionConfig
 from quorumq.v1.queues_pb2 import DeleteQueueRequest
 
@@ -48,12 +49,14 @@ class QueueApi(NamedQueueApi):
         self,
         service: NamedQueues,
         admission: Admission,
+        records: AdminRecords,
         ranking: Ranking,
         held_space: HeldSpace,
     ) -> None:
         super().__init__(service, admission, held_space)
         self._declarations = service.declarations
         self._directory = service.declarations.directory
+        self._records = records
         self._ranking = ranking
         self._census = QueueCensus(service, held_space.statistics)
         # Listing needs no permission, because it omits the queues that the caller may not see.
@@ -77,6 +80,32 @@ class QueueApi(NamedQueueApi):
             }
             infos = sorted(infos, key=lambda info: ranks[info.namespace, info.name])
         return queues_pb2.ListQueuesResponse(queues=infos, next_page_token=token)
+
+    async def purge_kept_letters(self, key: str, context: RequestContext) -> None:
+        """Completes the purge of another broker's protocol, whose clients can neither see kept dead
+        letters nor expect them to arrive later. `key` is that of the purged queue."""
+        queue = self._service.known(key)
+        if queue is None or not await queue.has_kept_letters(context):
+            return
+        right = queue_right(Action.CONSUME, key, queue, context)
+        request = admin_pb2.CancelRecordsRequest(
+            topic=queue.resource, subscription=queue.subscription, waiting_dead_letters=True
+        )
+        discard = self._admission.change(
+            "CancelRecords", self._records.cancel_records, lambda *_: (right,)
+        )
+        await discard(request, context)
+
+    async def purge_with_letters(
+        self,
+        request: queues_pb2.PurgeQueueRequest,
+        context: RequestContext,
+        owner: QueueOwner | None = None,
+    ) -> queues_pb2.PurgeQueueResponse:
+        """Purges a queue for RabbitMQ's clients. The count leaves out its kept dead letters."""
+        response = await self.purge_queue(request, context, owner)
+        await self.purge_kept_letters(context.queue_key(request.name, request.namespace), context)
+        return response
 
     async def names(
         self, namespace: str | None, context: RequestContext

@@ -33,7 +33,7 @@ from node.delivery.dead_letters.reading import GivenUp, next_batch
 from node.delivery.dead_letters.sending import LetterSender, MissingTopic
 from node.delivery.dead_letters.series_transits import SeriesTransits
 from node.delivery.dead_letters.targets import ACTIVEMQ_ROUTE
-from node.delivery.dead_letters.transit import Outcome, Transit, wait_reason
+from node.delivery.dead_letters.transit import Outcome, Transit, is_outage, wait_reason
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.partition.accounts.account import Cause
 from node.partition.commands import DEAD_LETTERS_MAX
@@ -84,6 +84,7 @@ class LetterPass:
         self._counters = counters
         self.next_number = 0  # The pass has dealt with all letters below it.
         self.wait_reason = ""  # why the first letter that this pass has left behind must wait
+        self.has_outage = False  # Some letter waits for a destination that is unavailable.
         self.has_ended = False  # The remaining letters are left to the next pass.
         self._retried_max = 1  # letters in the next batch of those that have waited
         self._missing_topic: RequestRefused | None = None  # The dead-letter topic does not exist.
@@ -289,6 +290,7 @@ class LetterPass:
         passed = outcome.stored | outcome.dropped | outcome.waiting | kept
         self.next_number = transit.first_number + passed.bit_length()
         if outcome.obstacle is not None:
+            self.has_outage |= any(map(is_outage, transit.obstacles.values()))
             self._note_wait(wait_reason(outcome.obstacle), outcome.obstacle)
         if outcome.waiting:
             self._progress.note_attempted(self.next_number)
@@ -303,7 +305,8 @@ class LetterPass:
             names = self._leader.local.group_id, self._leader.queue.subscription_id
             logger.warning("group %d: dead letters of subscription %s wait: %s", *names, error)
         self.wait_reason = self.wait_reason or reason
-        self._progress.note_wait(self.wait_reason)
+        self.has_outage |= is_outage(error)
+        self._progress.note_wait(self.wait_reason, is_outage=self.has_outage)
 
 
 def _is_meant_to_go(row: DeadLetters) -> bool:

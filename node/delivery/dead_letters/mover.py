@@ -109,7 +109,7 @@ class _QueueMover:
             await self._move_while_recording(letter_pass)
             if letter_pass.wait_reason and not self._resuming.left_s():
                 await self._resume_kept(letter_pass)
-            progress.note_wait(letter_pass.wait_reason)
+            progress.note_wait(letter_pass.wait_reason, is_outage=letter_pass.has_outage)
             if self._letters.first_number > oldest:
                 failures = 0
             if letter_pass.wait_reason:

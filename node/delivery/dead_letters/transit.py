@@ -114,3 +114,9 @@ def wait_reason(refused: RequestRefused) -> str:
         case "QUOTA":
             return "a destination is full"
     return f"a destination is unavailable ({refused.reason})"
+
+
+def is_outage(error: Exception) -> bool:
+    """Returns whether dead letters wait although their target exists and would accept them."""
+    lasting = "OPERATION_CONFLICT", "TOPIC_NOT_FOUND", "QUOTA"
+    return not (isinstance(error, RequestRefused) and error.reason in lasting)

@@ -65,6 +65,9 @@ class QueueHandle(Protocol):
         """Discards the ready messages, and returns their number. A replicated queue keeps those
         that have arrived since the preview that gave the `consent`."""
 
+    async def has_kept_letters(self, call: Call) -> bool:
+        """Returns whether the queue keeps dead letters, and has no others that wait."""
+
     async def delete(
         self, request: pb.DeleteQueueRequest, call: Call, members: ListMembers = tuple
     ) -> pb.QueueInfo | None:

@@ -183,7 +183,7 @@ class QueueMethods:
         owner = channel.connection.queue_owner()
         with rabbitmq_texts("queue", name, context.namespace):
             try:
-                response = await self._api.queues.purge_queue(request, context, owner)
+                response = await self._api.queues.purge_with_letters(request, context, owner)
             except NotForStreams:
                 raise not_for_streams("queue.purge", name, context.namespace) from None
         return m.QueuePurgeOk(message_count=min(response.purged_messages, _COUNT_MAX))

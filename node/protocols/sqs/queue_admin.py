@@ -113,6 +113,7 @@ class QueueAdministration(QueueOperations):
             keep_sessions=True,
         )
         await self._api.admin.purge(request, call.context)
+        await self._api.queues.purge_kept_letters(queue.key, call.context)
 
     async def delete_queue(self, call: SqsCall) -> None:
         if not await self._api.queues.delete(self._resolver.name_of(call), call.context):

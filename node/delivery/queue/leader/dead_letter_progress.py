@@ -215,12 +215,13 @@ class DeadLetterProgress(LeaderPart):
     def waiting_below(self) -> int:
         return self._queue.dead_letters.waiting_below
 
-    def note_wait(self, reason: str) -> None:
-        """Publishes why the dead letters wait, or an empty reason if they move."""
+    def note_wait(self, reason: str, *, is_outage: bool = False) -> None:
+        """Publishes why the dead letters wait, or an empty reason if they move. During an outage
+        they do not count as kept, because another broker would have passed them on."""
         if not self._has_ended:
             letters = self._queue.dead_letters
             letters.wait_reason = reason
-            letters.count_as_kept = bool(reason) and self.keeps_by_default
+            letters.count_as_kept = bool(reason) and not is_outage and self.keeps_by_default
 
     def route_of(self, number: int) -> LetterRoute | None:
         """Returns a dead letter's exchange. If the queue has lost its target since, as after a

@@ -251,6 +251,11 @@ class ReplicatedQueue:
         answers = await self._ask(self._services.views.purge, request, call, Deadline.of(call))
         return None if answers is None else sum(answer.purged_messages for answer in answers)
 
+    async def has_kept_letters(self, call: Call) -> bool:
+        if (info := await self._final_count(call, Deadline.of(call))) is None:
+            return False
+        return 0 < info.account.kept_dead_letters == info.account.waiting_dead_letters
+
     async def delete(
         self, request: pb.DeleteQueueRequest, call: Call, members: ListMembers = tuple
     ) -> pb.QueueInfo | None:

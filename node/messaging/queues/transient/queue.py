@@ -92,6 +92,9 @@ class ExclusiveQueue:
         info = await self._inspector.discard(self.target, None, Deadline.of(call))
         return None if info is None else info.ready_messages
 
+    async def has_kept_letters(self, call: Call) -> bool:
+        return False
+
     async def delete(
         self, request: pb.DeleteQueueRequest, call: Call, members: ListMembers = tuple
     ) -> pb.QueueInfo | None:

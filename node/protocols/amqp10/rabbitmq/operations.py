@@ -159,7 +159,7 @@ class Operations:
         peer = self._peer
         request = pb.PurgeQueueRequest(name=name, namespace=self._namespace)
         with rabbitmq_texts("queue", name, self._namespace):
-            response = await self._api.queues.purge_queue(
+            response = await self._api.queues.purge_with_letters(
                 request, peer.new_context(), peer.queue_owner()
             )
         return Response(HTTPStatus.OK, {"message_count": ULong(response.purged_messages)})

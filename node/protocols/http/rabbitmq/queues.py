@@ -119,7 +119,7 @@ async def delete_queue(call: ManagementCall) -> JsonReply:
 async def purge_queue(call: ManagementCall) -> JsonReply:
     request = pb.PurgeQueueRequest(name=call.path["name"], namespace=call.namespace)
     with rabbitmq_texts("queue", request.name, call.namespace):
-        purged = await call.api.queues.purge_queue(request, call.context)
+        purged = await call.api.queues.purge_with_letters(request, call.context)
     # RabbitMQ's reply has no body, so the warnings go into a header. JSON quotes them in ASCII.
     warnings = ", ".join(f"199 - {json.dumps(text)}" for text in purged.warnings[:_WARNINGS_MAX])
     return no_content(headers={"Warning": warnings} if warnings else None)
