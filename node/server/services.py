@@ -632,7 +632,8 @@ class Services:
         groups, share_groups, group_configs = self._new_group_apis()
         mappings = self._new_mapping_service()
         self._removal_gate: Gate = self._new_gate(mappings)
-        queues = QueueApi(self._queues, admission, self._admin.ranking, self._admin.held_space)
+        admin = self._admin
+        queues = QueueApi(self._queues, admission, admin.records, admin.ranking, admin.held_space)
         renaming = StreamRenaming(router, access, self._random)
         connections = self._new_connection_api()
         admin = AdminApi(self._admin, admission, connections, self._barrier)

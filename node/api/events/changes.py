@@ -181,6 +181,8 @@ class ChangeEvents:
 
 
 def _deletion(before: _Before) -> StoredEvent:
+    if before.target is not None:
+        return before.target.deletion(before.event, before.count)
     messages = before.count.remaining if before.count else NOT_COUNTED
     return replace(before.event, deleted=True, messages=messages)
 

@@ -265,7 +265,7 @@ class QueueApi(NamedQueueApi):
         request = DeleteQueueRequest(name=name)
         audited = AuditedQueue(name=context.queue_key(name))
         needs = partial(self._rule(Action.ADMIN), request, context)
-        run = partial(self._delete, None, request, context)
+        run = partial(self._delete, None, False, request, context)
         response = await self._admission.run_change("DeleteQueue", context, audited, needs, run)
         return response.existed
 

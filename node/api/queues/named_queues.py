@@ -29,6 +29,7 @@ from node.messaging.queues.service import NamedQueues
 from node.messaging.queues.spec import spec_of
 from node.messaging.queues.transient.owner import QueueLocked, QueueOwner
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.former_queues import REMNANT_PREFIX
 from node.store.metadata.survey import is_surveyed
 from node.store.metadata.topics.model import namespace_of
 from node.store.metadata.topics.names import escape
@@ -36,7 +37,7 @@ from node.store.metadata.topics.queue_settings import NotForStreams
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.queues_pb2 import QueueInfo
 
-__all__ = ["NamedQueueApi", "QueueHandle", "QueueLocked", "QueueOwner"]
+__all__ = ["REMNANT_PREFIX", "NamedQueueApi", "QueueHandle", "QueueLocked", "QueueOwner"]
 
 _Named = pb.DeclareQueueRequest | pb.GetQueueRequest | pb.DeleteQueueRequest | pb.PurgeQueueRequest
 
@@ -113,11 +114,15 @@ class NamedQueueApi:
         request: pb.DeleteQueueRequest,
         context: RequestContext,
         owner: QueueOwner | None = None,
+        *,
+        spares_letters: bool = False,
     ) -> pb.DeleteQueueResponse:
+        """With `spares_letters`, kept dead letters do not violate `if_empty`, and outlast the
+        deletion. That is for clients which cannot see them."""
         is_own = owner is not None and any(queue.name == request.name for queue in owner.queues)
         operation = "DeleteExclusiveQueue" if is_own else "DeleteQueue"
         rule = self._rule(Action.ADMIN)
-        call = self._admission.change(operation, partial(self._delete, owner), rule)
+        call = self._admission.change(operation, partial(self._delete, owner, spares_letters), rule)
         return await call(request, context)
 
     async def purge_queue(
@@ -228,19 +233,29 @@ class NamedQueueApi:
         raise _no_queue(request, context)
 
     async def _delete(
-        self, owner: QueueOwner | None, request: pb.DeleteQueueRequest, context: RequestContext
+        self,
+        owner: QueueOwner | None,
+        spares_letters: bool,
+        request: pb.DeleteQueueRequest,
+        context: RequestContext,
     ) -> pb.DeleteQueueResponse:
         check = partial(require_on_queue, Action.ADMIN, context)
         key = context.queue_key(request.name, request.namespace)
         info = await self._service.delete(
-            key, request, context, owner=owner, check=check, members_of=self._members.of
+            key,
+            request,
+            context,
+            owner=owner,
+            check=check,
+            members_of=self._members.of,
+            spares_letters=spares_letters,
         )
         if info is None:
             return pb.DeleteQueueResponse(existed=False)
         count = info.ready_messages
         if owner is None:  # AMQP connections get RabbitMQ's count, which has only the ready ones.
             count += info.delayed_messages + info.unacknowledged_messages
-            count += info.account.kept_dead_letters
+            count += 0 if request.if_empty else info.account.kept_dead_letters
         return pb.DeleteQueueResponse(existed=True, deleted_messages=count)
 
     async def _purge(

@@ -26,8 +26,8 @@ from node.partition.commands import (
     DeadLetterOrigin,
     RefuseTransfer,
 )
-from node.store.metadata.partition_router import PartitionRouter, propose
 from node.store.metadata.former_queues import is_remnant
+from node.store.metadata.partition_router import PartitionRouter, propose
 from node.store.replica.local import LocalReplica
 from node.store.storage.disk_watch import DiskRoom
 from node.v1 import command_pb2

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from node.base.rpc.call import Call
 from node.base.rpc.errors import RequestRefused
@@ -11,8 +11,14 @@ from node.delivery.push.source import ConsumerOptions, MessageSource, PushReceiv
 from node.messaging.queues.spec import QueueSpec
 from quorumq.v1 import queues_pb2 as pb
 
-# A wildcard subscriber gains a member queue with each new topic, so every check lists them anew.
-type ListMembers = Callable[[], Sequence[QueueHandle]]
+
+class Emptiness(NamedTuple):
+    """Says what `if_empty` counts. Every check calls the functions anew."""
+
+    # These hold the messages of a wildcard subscriber, which gains one with each new topic.
+    members: Callable[[], Sequence[QueueHandle]] = tuple
+    own_messages: Callable[[], int] = int  # the unacknowledged ones that the caller itself holds
+    spares_letters: bool = False  # Kept dead letters do not count, and stay in a remnant.
 
 
 class QueueHandle(Protocol):
@@ -69,11 +75,10 @@ class QueueHandle(Protocol):
         """Returns whether the queue keeps dead letters, and has no others that wait."""
 
     async def delete(
-        self, request: pb.DeleteQueueRequest, call: Call, members: ListMembers = tuple
+        self, request: pb.DeleteQueueRequest, call: Call, emptiness: Emptiness
     ) -> pb.QueueInfo | None:
         """Returns the last counts, once no node routes to the queue. A replicated queue counts
-        its delayed messages as ready ones. `if_empty` also applies to the `members`, which hold
-        the messages of a wildcard subscriber."""
+        its delayed messages as ready ones."""
 
     async def claim(self, call: Call) -> bool:
         """Completes an automatic deletion that is due, and returns whether the queue is left. The
@@ -84,7 +89,9 @@ class QueueHandle(Protocol):
         ends an auto-delete queue, it returns when no node routes to the queue."""
 
 
-def deletion_refusal(request: pb.DeleteQueueRequest, info: pb.QueueInfo) -> RequestRefused | None:
+def deletion_refusal(
+    request: pb.DeleteQueueRequest, info: pb.QueueInfo, emptiness: Emptiness
+) -> RequestRefused | None:
     """Returns OPERATION_CONFLICT if the counts violate a condition of the request."""
     if request.if_unused and not info.HasField("consumers"):
         text = f"a node has not reported its consumers of queue {request.name!r}"
@@ -93,7 +100,7 @@ def deletion_refusal(request: pb.DeleteQueueRequest, info: pb.QueueInfo) -> Requ
         condition = "if_unused"
         text = "in use"
         detail = ""
-    elif request.if_empty and (contents := _contents(info)):
+    elif request.if_empty and (contents := _contents(info, emptiness)):
         condition = "if_empty"
         text = "not empty"
         detail = f": it has {contents}"
@@ -103,12 +110,11 @@ def deletion_refusal(request: pb.DeleteQueueRequest, info: pb.QueueInfo) -> Requ
     return RequestRefused("OPERATION_CONFLICT", message, violations=[(condition, text)])
 
 
-def _contents(info: pb.QueueInfo) -> str:
+def _contents(info: pb.QueueInfo, emptiness: Emptiness) -> str:
     """Names something that would be deleted with the queue, or returns an empty string."""
     if info.ready_messages or info.delayed_messages or info.withheld_messages:
         return "waiting messages"
-    if info.unacknowledged_messages:
+    if info.unacknowledged_messages > emptiness.own_messages():
         return "unacknowledged messages"
-    if info.account.kept_dead_letters or info.account.waiting_dead_letters:
-        return "dead letters"
-    return ""
+    has_letters = info.account.kept_dead_letters or info.account.waiting_dead_letters
+    return "dead letters" if has_letters and not emptiness.spares_letters else ""

@@ -16,7 +16,7 @@ from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.work.pace import paced
 from node.messaging.queues.counting import QueueCounter
-from node.messaging.queues.handle import QueueHandle
+from node.messaging.queues.handle import Emptiness, QueueHandle
 from node.messaging.queues.refused_copies import RefusedCopies
 from node.messaging.queues.replicated.directory import NamedQueue
 from node.messaging.queues.replicated.queue import ReplicatedQueue, ReplicatedServices
@@ -30,6 +30,7 @@ from node.messaging.queues.transient.owner import QueueLocked, QueueOwner
 from node.messaging.queues.transient.queue import ExclusiveQueue
 from node.messaging.queues.transient.service import TransientQueues
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.former_queues import allows_remnants
 from node.store.metadata.topics.model import namespace_of
 from node.store.metadata.topics.queue_settings import NotForStreams, refuse_other_config
 from node.store.shared.openings import DECLARATION_MS_MAX
@@ -168,8 +169,10 @@ class NamedQueues:
         owner: QueueOwner | None,
         check: Callable[[QueueHandle], None],
         members_of: Callable[[QueueHandle], Sequence[QueueHandle]] = lambda _queue: (),
+        spares_letters: bool = False,
     ) -> pb.QueueInfo | None:
-        """Returns the queue's last counts, or None if there was no such queue."""
+        """Returns the queue's last counts, or None if there was no such queue. `Emptiness`
+        explains `spares_letters`."""
         queue = await self._owned(key, owner, call) if owner else None
         if queue is None:
             # This updates the node's catalog. Unlike `find`, it needs no partition.
@@ -181,8 +184,12 @@ class NamedQueues:
         if queue is None:
             return None
         check(queue)
-        members = partial(members_of, queue) if request.if_empty else tuple
-        return await queue.delete(request, call, members)
+        emptiness = Emptiness(
+            members=partial(members_of, queue) if request.if_empty else tuple,
+            own_messages=int if owner is None else partial(owner.count_held, queue),
+            spares_letters=spares_letters and allows_remnants(self.catalog),
+        )
+        return await queue.delete(request, call, emptiness)
 
     async def describe_all(
         self, queues: Sequence[QueueHandle], call: Call, *, with_counts: bool

@@ -18,7 +18,7 @@ from typing import Any
 
 from node.api.admin.connections.calls import ConsumerState, TrafficCounts
 from node.api.context import RequestContext
-from node.api.queues.named_queues import QueueOwner
+from node.api.queues.named_queues import QueueHandle, QueueOwner
 from node.base.rpc.errors import RequestRefused
 from node.base.shares import UserShares
 from node.protocols import virtual_hosts
@@ -130,7 +130,11 @@ class AmqpConnection(ClientConnection):
     def queue_owner(self) -> QueueOwner:
         if self._queue_owner is None:
             self._queue_owner = self.parts.api.queues.new_owner(self.close)
+            self._queue_owner.count_held = self._count_held
         return self._queue_owner
+
+    def _count_held(self, queue: QueueHandle) -> int:
+        return sum(consuming.count_held(queue) for consuming in self._consuming_sides())
 
     def remove_channel(self, channel: AmqpChannel) -> None:
         self._input.channels.pop(channel.number, None)

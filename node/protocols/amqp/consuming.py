@@ -16,6 +16,7 @@ import asyncio
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, asynccontextmanager, suppress
+from itertools import chain
 
 from node.api.admin.connections.calls import ConsumerState
 from node.api.queues.ack_timeouts import AckWatch
@@ -133,6 +134,12 @@ class ChannelConsuming:
         """Includes those whose settlement waits for a transaction's commit."""
         uncommitted = sum(len(settlement.taken) for settlement in self._uncommitted)
         return len(self.ledger.outstanding) + uncommitted
+
+    def count_held(self, queue: QueueHandle) -> int:
+        """Returns how many of the `held_messages` are from this queue."""
+        uncommitted = (one for settlement in self._uncommitted for _, one in settlement.taken)
+        held = (holder.queue for holder, _ in chain(self.ledger.outstanding.values(), uncommitted))
+        return sum((one.key, one.storage_id) == (queue.key, queue.storage_id) for one in held)
 
     def describe(self, info: pb.ChannelInfo) -> None:
         info.consumer_prefetch = _limit(self.ledger.consumer_prefetch) or 0

@@ -199,5 +199,7 @@ class QueueMethods:
         )
         owner = channel.connection.queue_owner()
         with rabbitmq_texts("queue", name, context.namespace):
-            response = await self._api.queues.delete_queue(request, context, owner)
+            response = await self._api.queues.delete_queue(
+                request, context, owner, spares_letters=True
+            )
         return m.QueueDeleteOk(message_count=min(response.deleted_messages, _COUNT_MAX))

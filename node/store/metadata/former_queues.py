@@ -48,6 +48,13 @@ def is_topic_of_remnants(topic: Topic) -> bool:
     return bool(topic.former_names) and f"/{REMNANT_PREFIX}" in topic.name
 
 
+def count_shared_remnants(tables: TopicTables, namespace: str) -> int:
+    if not allows_remnants(tables):
+        return 0
+    candidates = tables.shared.rows(f"{namespace}/{REMNANT_PREFIX}")
+    return sum(is_topic_of_remnants(rows.topic) for rows in candidates)
+
+
 def remember_queue(
     tables: TopicTables, topic: Topic, row: Subscription, stored: StoredObject
 ) -> None:

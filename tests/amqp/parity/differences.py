@@ -84,7 +84,7 @@ DIFFERENCES = {
             "queues": ({"@q0": (0, 1)}, {"@q0": (1, 1)}),
         },
     ),
-    "`if_empty` also counts unacknowledged messages": KnownDifference(
+    "`if_empty` also counts the messages that other connections hold": KnownDifference(
         [declare(), publish(), get(), call(3, "Queue.Delete", queue="@q0", if_empty=True)],
         {
             "3 Channel.Close": (None, _close(406, "PRECONDITION_FAILED", 50, 40)),

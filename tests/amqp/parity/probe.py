@@ -13,7 +13,7 @@ from tests.amqp.parity.wire import ProbeConnection, ReceivedMethod
 CHANNELS = (1, 2, 3, 4)
 # `@` stands for a prefix that is unique to a run. Only the first connection owns exclusive queues.
 QUEUES = ("@q0", "@q1", "@q2", "@own", "@dead0", "@dead1")
-EXCHANGES = ("@x0", "@x1", "@x2", "@dlx")
+EXCHANGES = ("@x0", "@x1", "@x2", "@dlx", "@unbound")
 CLOSE = {"reply_code": 200, "reply_text": "", "class_id": 0, "method_id": 0}
 _BARRIER = {"consumer_tag": "barrier"}
 

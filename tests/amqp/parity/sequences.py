@@ -4,13 +4,14 @@ The protocol leaves some orders open, so a sequence keeps to these rules:
 
 - A channel has at most one consumer, and a queue at most one active consumer.
 - A dead-letter queue has one source, and nothing else publishes to it.
+- Dead letters without a route never get one, since quorumq would then deliver them.
 - Several messages are published at once only if no priority or length limit makes their fate
   depend on how fast a consumer takes them.
 
 It also avoids the known differences: `basic.qos` is sent only while its channel has no consumer,
 `basic.get` never competes with a single active or exclusive consumer, and a transaction is rolled
 back if a queue was deleted during it, or if it settles messages and one of its own may find no
-queue.
+queue. `if_empty` is set only while the other connection holds no message.
 """
 
 from __future__ import annotations
@@ -43,6 +44,11 @@ _DEAD_LETTERS = {
     "@q0": {"x-dead-letter-exchange": "@dlx"},
     "@q1": {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "@dead1"},
 }
+_WITHOUT_ROUTE = (
+    {"x-dead-letter-exchange": "@missing"},
+    {"x-dead-letter-exchange": "@unbound"},
+    {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "@missing"},
+)
 
 
 @dataclass
@@ -54,7 +60,12 @@ class DrawnChannel:
     can_commit: bool = True
     has_settled: bool = False  # in the open transaction
     may_miss_queue: bool = False  # likewise
+    has_rolled_back: bool = False  # It holds messages again whose tags it has forgotten.
     unacknowledged: list[int] = field(default_factory=list)
+
+    @property
+    def may_hold_messages(self) -> bool:
+        return bool(self.unacknowledged) or self.has_settled or self.has_rolled_back
 
 
 class StepSource:
@@ -63,16 +74,20 @@ class StepSource:
     def __init__(self, seed: int) -> None:
         self._random = random.Random(seed)
         self._has_limits = seed % 2 == 1
+        self._lacks_routes = seed % 4 >= 2  # Most dead letters then have nowhere to go.
         self._channels = {number: DrawnChannel() for number in CHANNELS}
         self._definitions: dict[str, dict[str, Any]] = {}
         self._bindings: list[tuple[str, dict[str, Any]]] = []
         self._counts: dict[str, tuple[int, int]] = {}
         self._single_active: set[str] = set()
         self._published = 0
+        self._polled = ""  # the queue of the latest `basic.get`
+        self._origins: dict[tuple[int, int], str] = {}  # the queues, by channel and delivery tag
 
     def prologue(self) -> list[Step]:
         dead_letters = [
             call(1, "Exchange.Declare", exchange="@dlx", exchange_type="fanout"),
+            call(1, "Exchange.Declare", exchange="@unbound", exchange_type="direct"),
             *(call(1, "Queue.Declare", queue=queue, durable=True) for queue in QUEUES[4:]),
             call(1, "Queue.Bind", queue="@dead0", exchange="@dlx"),
         ]
@@ -95,10 +110,12 @@ class StepSource:
             self._select: 4,
             self._end_transaction: 14,
             self._recover: 3,
+            self._end_with_letter: 8 if self._lacks_routes else 0,
         }
         while True:
             (kind,) = self._random.choices(list(weights), list(weights.values()))
             if step := kind(self._random.choice(CHANNELS)):
+                self._polled = step[-1].fields.get("queue", "")
                 return step
 
     def follow(self, events: dict[str, Any]) -> None:
@@ -109,8 +126,10 @@ class StepSource:
                 channel.can_commit = False
             for fields in events.get(f"{number} Basic.Deliver", []):
                 channel.unacknowledged += [] if channel.no_ack else [fields["delivery_tag"]]
+                self._origins[number, fields["delivery_tag"]] = fields["consumer_tag"]
             for fields in events.get(f"{number} Basic.GetOk", []):
                 channel.unacknowledged.append(fields["delivery_tag"])
+                self._origins[number, fields["delivery_tag"]] = self._polled
             for fields in events.get(f"{number} Basic.ConsumeOk", []):
                 channel.consumer = fields["consumer_tag"]
             if {f"{number} Basic.Cancel", f"{number} Basic.CancelOk"} & events.keys():
@@ -147,6 +166,8 @@ class StepSource:
 
     def _queue_declaration(self, channel: int, name: str) -> MethodCall:
         arguments = dict(_DEAD_LETTERS.get(name, {})) if self._chance(0.8) else {}
+        if self._lacks_routes and self._chance(0.8):
+            arguments = dict(self._random.choice(_WITHOUT_ROUTE))
         if self._has_limits and self._chance(0.6):
             limit = self._random.choice((("x-max-length", 1), ("x-max-length-bytes", 5)))
             arguments[limit[0]] = self._random.randint(1, 3) * limit[1]
@@ -160,7 +181,8 @@ class StepSource:
         if self._chance(0.15):
             arguments["x-single-active-consumer"] = True
             self._single_active.add(name)
-        drawn = {"durable": self._chance(0.7), "auto_delete": self._chance(0.2)}
+        auto_delete = self._chance(0.5 if self._lacks_routes else 0.2)
+        drawn = {"durable": self._chance(0.7), "auto_delete": auto_delete}
         drawn |= {"exclusive": name == "@own", "arguments": arguments}
         return call(channel, "Queue.Declare", queue=name, **self._definition(name, drawn))
 
@@ -264,15 +286,37 @@ class StepSource:
     def _remove(self, channel: int) -> Step:
         queue, unused = self._queue(channel), self._chance(0.4)
         exchange = self._random.choice(_EXCHANGES)
-        # RabbitMQ calls a queue empty although consumers hold its messages.
-        may_be_held = any(one.unacknowledged or one.has_settled for one in self._channels.values())
-        conditions = {"if_unused": unused, "if_empty": self._chance(0.4) and not may_be_held}
+        if_empty = self._chance(0.4) and not self._other_connection_holds(channel)
+        conditions = {"if_unused": unused, "if_empty": if_empty}
         methods = (
             call(channel, "Queue.Purge", queue=queue),
             call(channel, "Queue.Delete", queue=queue, **conditions),
             call(channel, "Exchange.Delete", exchange=exchange, if_unused=unused),
         )
         return self._random.choices(methods, (3, 2, 1))
+
+    def _other_connection_holds(self, channel: int) -> bool:
+        """RabbitMQ calls a queue empty although another connection may hold its messages."""
+        others = CHANNELS[2:] if channel in CHANNELS[:2] else CHANNELS[:2]
+        return any(self._channels[number].may_hold_messages for number in others)
+
+    def _end_with_letter(self, channel: int) -> Step:
+        """Rejects a message, and at once purges its queue or tries to have it deleted."""
+        state = self._channels[channel]
+        if not state.unacknowledged or state.mode == "Tx":
+            return []
+        tag = state.unacknowledged[-1]
+        queue = self._origins[channel, tag]
+        if queue not in _SOURCES:
+            return []
+        state.unacknowledged.pop()
+        endings = [call(channel, "Queue.Purge", queue=queue)]
+        if not self._other_connection_holds(channel):
+            endings.append(call(channel, "Queue.Delete", queue=queue, if_empty=True))
+        if state.consumer == queue:
+            endings += self._cancel(channel)
+        rejection = call(channel, "Basic.Reject", delivery_tag=tag, requeue=False)
+        return [rejection, self._random.choice(endings)]
 
     def _select(self, channel: int) -> Step:
         state = self._channels[channel]
@@ -289,6 +333,7 @@ class StepSource:
         may_abort = state.has_settled and state.may_miss_queue
         commits = state.can_commit and self._chance(0.7) and not may_abort
         state.can_commit = True
+        state.has_rolled_back |= state.has_settled and not commits
         state.has_settled = state.may_miss_queue = False
         return [call(channel, "Tx.Commit" if commits else "Tx.Rollback")]
 

@@ -20,7 +20,9 @@ async def fail_each(queue, records):
 
 async def browsed(queue):
     request = admin.BrowseRecordsRequest(
-        topic=queue.name, subscription="queue", states=[admin.RECORD_STATE_DEAD_LETTERING]
+        topic=queue.name,
+        subscription=queue.subscription,
+        states=[admin.RECORD_STATE_DEAD_LETTERING],
     )
     page = await queue.api.admin.browse_records(request, ANYONE)
     return [(one.record.value, one.dead_letter_reason) for one in page.records]

@@ -31,16 +31,37 @@ async def test_a_message_that_is_not_ready_prevents_the_deletion(cluster, *, sta
 
 
 @pytest.mark.parametrize("exclusive", [False, True])
+@pytest.mark.parametrize("holder", ["getter", "consumer", "transaction"])
 @with_amqp(nodes=1)
-async def test_a_delivered_message_counts_until_it_is_acknowledged(cluster, *, exclusive):
+async def test_a_message_that_the_caller_holds_does_not_count(cluster, *, exclusive, holder):
     channel = await cluster.channel()
-    await channel.call(m.QueueDeclare(queue="q", exclusive=exclusive))
+    await channel.declare("q", exclusive=exclusive)
     channel.publish("q", b"job")
-    job = await channel.get("q")
+    if holder == "consumer":
+        await channel.consume("q")
+        await channel.take()
+    else:
+        job = await channel.get("q")
+    if holder == "transaction":
+        await channel.call(m.TxSelect())
+        channel.ack(job.delivery_tag)
+    await (await channel.client.channel()).call(m.QueueDelete(queue="q", if_empty=True))
+
+
+@with_amqp(nodes=1)
+async def test_a_message_that_another_connection_holds_counts(cluster):
+    caller, other = await cluster.channel(), await cluster.channel()
+    for name in "q", "unrelated":
+        await caller.declare(name)
+        caller.publish(name, b"own")
+        await caller.get(name)
+    other.publish("q", b"job")
+    job = await other.get("q")
     with closes("channel", 406, "not empty"):
-        await (await channel.client.channel()).call(m.QueueDelete(queue="q", if_empty=True))
-    channel.send(m.BasicAck(delivery_tag=job.delivery_tag))
-    await channel.call(m.QueueDelete(queue="q", if_empty=True))
+        await (await caller.client.channel()).call(m.QueueDelete(queue="q", if_empty=True))
+    other.ack(job.delivery_tag)
+    await other.close()
+    await caller.call(m.QueueDelete(queue="q", if_empty=True))
 
 
 @with_amqp(nodes=1)

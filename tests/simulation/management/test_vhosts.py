@@ -7,6 +7,7 @@ import pytest
 from node.v1.virtual_hosts_pb2 import DeleteVirtualHostRequest
 from tests.simulation.amqp.client import ClosedByServer, closes
 from tests.simulation.amqp10.client import Ended
+from tests.simulation.api.letters import remnants
 from tests.simulation.api.secured import Secured, root
 from tests.simulation.management.harness import ADA, ALL, PASSWORD, ROOT, with_shop
 
@@ -146,6 +147,20 @@ async def test_a_deletion_removes_all_of_one_virtual_host_and_nothing_else(clust
     await kept.count("q:1")
     with closes("connection", 320, "virtual host was deleted"):
         await ended.count("own")
+
+
+@with_shop
+async def test_the_letters_of_an_expired_queue_hinder_neither_a_limit_nor_a_deletion(cluster, api):
+    await api.put("vhosts/sho")
+    await api.put("vhost-limits/sho/max-queues", value=1)
+    channel = await cluster.channel(**ROOT | {"vhost": "sho"})
+    await channel.declare("q", {"x-expires": 500, "x-max-length": 0, "x-dead-letter-exchange": "x"})
+    channel.publish("q", b"job")
+    await cluster.until(lambda: remnants(cluster), "the expiry")
+    assert await api.get("queues/sho") == []
+    await channel.declare("q")
+    await api.require("DELETE", "vhosts/sho")
+    assert not remnants(cluster)
 
 
 @with_shop

@@ -37,7 +37,7 @@ async def test_basic_reject_discards_and_a_delivery_limit_does_not(
         await channel.call(m.TxCommit())
     assert await outcomes(queue) == {expected: 1}
     assert await channel.get("q") is None
-    assert (await channel.call(m.QueueDelete(queue="q", if_empty=not requeue))).message_count == 0
+    assert (await channel.call(m.QueueDelete(queue="q", if_empty=True))).message_count == 0
 
 
 @pytest.mark.parametrize("has_policy", [False, True])

@@ -6,12 +6,14 @@ from click.testing import CliRunner
 from node.cli.framework import failures
 from node.cli.framework.session import failed
 from node.cli.resources import queues
-from node.messaging.queues.handle import deletion_refusal
+from node.messaging.queues.handle import Emptiness, deletion_refusal
 from node.messaging.queues.transient.owner import QueueLocked
 from quorumq.errors import from_message
 from quorumq.v1 import queues_pb2 as pb
 
-IN_USE = deletion_refusal(pb.DeleteQueueRequest(if_unused=True), pb.QueueInfo(consumers=1))
+IN_USE = deletion_refusal(
+    pb.DeleteQueueRequest(if_unused=True), pb.QueueInfo(consumers=1), Emptiness()
+)
 
 
 @pytest.mark.parametrize("verb", ["delete", "purge"])

@@ -22,11 +22,12 @@ from node.delivery.push.replicated import BufferCount
 from node.delivery.push.source import ConsumerOptions, LeasingSource, MessageSource, PushReceiver
 from node.delivery.push.sources import ReplicatedSources
 from node.log.closing import TopicClosing
-from node.messaging.queues.handle import ListMembers, QueueHandle, deletion_refusal
+from node.messaging.queues.handle import Emptiness, QueueHandle, deletion_refusal
 from node.messaging.queues.replicated.declarations import QueueDeclarations
 from node.messaging.queues.replicated.directory import NamedQueue
 from node.messaging.queues.replicated.views import BrokerCall, QueueViews, count_as_ready
 from node.messaging.queues.spec import QueueChange, QueueSpec
+from node.store.metadata.former_queues import is_remnant
 from node.store.metadata.partition_router import PartitionOperation, PartitionRouter
 from node.store.metadata.policies.active_controls import active_controls
 from node.store.metadata.policies.matching import policies_of
@@ -257,13 +258,13 @@ class ReplicatedQueue:
         return 0 < info.account.kept_dead_letters == info.account.waiting_dead_letters
 
     async def delete(
-        self, request: pb.DeleteQueueRequest, call: Call, members: ListMembers = tuple
+        self, request: pb.DeleteQueueRequest, call: Call, emptiness: Emptiness
     ) -> pb.QueueInfo | None:
         """Deletes the queue. `if_unused` can miss a consumer that arrives after the check."""
         info: pb.QueueInfo | None = self.settings()
         is_conditional = request.if_unused or request.if_empty
         if is_conditional:
-            info = await self._checked_count(request, members, call)
+            info = await self._checked_count(request, emptiness, call)
         else:
             # A queue that has lost its majority, or is not open yet, can be deleted nevertheless.
             deadline = Deadline(min(_LAST_COUNT_TIMEOUT_S, Deadline.of(call).left_s() / 2))
@@ -272,41 +273,46 @@ class ReplicatedQueue:
         if info is not None:
             delete = partial(self._services.declarations.delete, self._row)
             if request.if_empty:
-                info = await self._delete_while_closed(request, members, call)
+                info = await self._delete_while_closed(request, emptiness, call)
             elif is_conditional:  # Nothing may delay it after the check.
                 await delete(call)
             else:
                 await self._services.delete_unbound(self._row, delete, call)
         await self._services.spread()
+        if is_remnant(self._services.router.catalog.subscription_by_id(self.subscription_id)):
+            with suppress(RequestRefused):  # Its leaders end its consumers when they are asked.
+                await self.count(call, Deadline.of(call), renew=False)
         return info
 
     async def _checked_count(
-        self, request: pb.DeleteQueueRequest, members: ListMembers, call: Call
+        self, request: pb.DeleteQueueRequest, emptiness: Emptiness, call: Call
     ) -> pb.QueueInfo | None:
         """Returns the last counts. Raises RequestRefused if they violate a condition."""
-        for member in members():
+        for member in emptiness.members():
             await _require_empty(member, call)
         info = await self._final_count(call, Deadline.of(call))
-        if info is not None and (refusal := deletion_refusal(request, info)) is not None:
+        if info is not None and (refusal := deletion_refusal(request, info, emptiness)) is not None:
             raise refusal
         return info
 
     async def _delete_while_closed(
-        self, request: pb.DeleteQueueRequest, members: ListMembers, call: Call
+        self, request: pb.DeleteQueueRequest, emptiness: Emptiness, call: Call
     ) -> pb.QueueInfo | None:
         """Checks the conditions again while no message can arrive, and deletes the queue. Closing
         delays publishers, so only a queue that has passed the check once gets here."""
         closing = self._services.closing
-        topic_ids = [self.storage_id, *(member.storage_id for member in members())]
+        topic_ids = [self.storage_id, *(member.storage_id for member in emptiness.members())]
         deadline = Deadline.of(call)
         while True:
             async with closing.closed(topic_ids, deadline) as closed:
                 # A node that knows of the closing does not confirm a message that comes too late.
                 await self._services.spread()
-                if (info := await self._checked_count(request, members, call)) is None:
+                if (info := await self._checked_count(request, emptiness, call)) is None:
                     return None
                 try:
-                    await self._services.declarations.delete(self._row, call, closed)
+                    await self._services.declarations.delete(
+                        self._row, call, closed, spares_letters=info.account.kept_dead_letters > 0
+                    )
                 except RequestRefused:
                     if not (closing.has_reopened(closed) and deadline.left_s() > 0):
                         raise
@@ -413,7 +419,7 @@ async def _require_empty(member: QueueHandle, call: Call) -> None:
     await member.quiesce()
     info = await member.describe(call, renew=False)
     condition = pb.DeleteQueueRequest(name=member.name, if_empty=True)
-    if info is not None and (refusal := deletion_refusal(condition, info)) is not None:
+    if info is not None and (refusal := deletion_refusal(condition, info, Emptiness())) is not None:
         raise refusal
 
 

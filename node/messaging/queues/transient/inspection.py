@@ -10,7 +10,7 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
 from node.base.work.pace import paced
-from node.messaging.queues.handle import deletion_refusal
+from node.messaging.queues.handle import Emptiness, deletion_refusal
 from node.messaging.queues.transient.directory import TransientTarget
 from node.messaging.queues.transient.memory_queue import InMemoryQueue
 from node.messaging.queues.transient.service import TransientQueues
@@ -90,12 +90,11 @@ class TransientInspector:
     ) -> pb.TransientDiscardResponse:
         if (queue := self._queues.held(request.token)) is None:
             return pb.TransientDiscardResponse()
-        before = _state_of(queue)
-        if not request.HasField("delete"):
+        if request.HasField("delete"):
+            before, _ = await delete_here(queue, request.delete, Emptiness())
+        else:
+            before = _state_of(queue)
             queue.purge()
-        elif deletion_refusal(request.delete, before) is None:
-            queue.close()
-            await queue.flush()
         return pb.TransientDiscardResponse(queue=before)
 
     async def _serve_describe(
@@ -106,6 +105,17 @@ class TransientInspector:
             if (queue := self._queues.held(token)) is not None:
                 response.queues.add(token=token, queue=_state_of(queue))
         return response
+
+
+async def delete_here(
+    queue: InMemoryQueue, request: DeleteQueueRequest, emptiness: Emptiness
+) -> tuple[QueueInfo, RequestRefused | None]:
+    """Returns the counts just before the deletion, and the refusal if they violate a condition."""
+    before = _state_of(queue)
+    if (refusal := deletion_refusal(request, before, emptiness)) is None:
+        queue.close()
+        await queue.flush()
+    return before, refusal
 
 
 def _state_of(queue: InMemoryQueue) -> QueueInfo:

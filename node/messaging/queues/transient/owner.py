@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 from node.base.rpc.errors import RequestRefused
+from node.messaging.queues.handle import QueueHandle
 from node.messaging.queues.transient.host import Ending
 from node.messaging.queues.transient.memory_queue import InMemoryQueue
 
@@ -22,6 +23,8 @@ class QueueOwner:
 
     A client that fails over keeps its `claimant`, if it has one. Its new connection then takes
     the names of the earlier one, whose queues are lost in the same way.
+
+    `count_held` returns how many unacknowledged messages of a queue the connection has.
     """
 
     def __init__(
@@ -29,6 +32,7 @@ class QueueOwner:
     ) -> None:
         self.on_lost = on_lost
         self.claimant = b""
+        self.count_held: Callable[[QueueHandle], int] = lambda _queue: 0
         self.queues: dict[InMemoryQueue, None] = {}
         self.is_closed = False
         self._await_removals = await_removals

@@ -6,12 +6,12 @@ from collections.abc import AsyncIterator
 
 from node.base.rpc.call import Call, Deadline
 from node.delivery.push.source import ConsumerOptions, MessageSource, PushReceiver, SourcedMessage
-from node.messaging.queues.handle import ListMembers, deletion_refusal
+from node.messaging.queues.handle import Emptiness, deletion_refusal
 from node.messaging.queues.replicated.directory import SUBSCRIPTION
 from node.messaging.queues.spec import QueueSpec
 from node.messaging.queues.transient.directory import TransientTarget
 from node.messaging.queues.transient.host import Ending
-from node.messaging.queues.transient.inspection import TransientInspector
+from node.messaging.queues.transient.inspection import TransientInspector, delete_here
 from node.messaging.queues.transient.memory_queue import InMemoryQueue
 from node.messaging.queues.transient.owner import QueueLocked
 from node.messaging.queues.transient.service import TransientQueues
@@ -96,11 +96,16 @@ class ExclusiveQueue:
         return False
 
     async def delete(
-        self, request: pb.DeleteQueueRequest, call: Call, members: ListMembers = tuple
+        self, request: pb.DeleteQueueRequest, call: Call, emptiness: Emptiness
     ) -> pb.QueueInfo | None:
-        if (info := await self._inspector.discard(self.target, request, Deadline.of(call))) is None:
+        if self._owned is None:
+            info = await self._inspector.discard(self.target, request, Deadline.of(call))
+            refusal = info and deletion_refusal(request, info, Emptiness())
+        elif self._owned.is_closed:
             return None
-        if (refusal := deletion_refusal(request, info)) is not None:
+        else:
+            info, refusal = await delete_here(self._owned, request, emptiness)
+        if refusal:
             raise refusal
         return info
 

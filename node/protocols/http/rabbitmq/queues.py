@@ -111,7 +111,8 @@ async def delete_queue(call: ManagementCall) -> JsonReply:
         if_empty=call.is_set("if-empty"),
     )
     with rabbitmq_texts("queue", request.name, call.namespace):
-        if not (await call.api.queues.delete_queue(request, call.context)).existed:
+        response = await call.api.queues.delete_queue(request, call.context, spares_letters=True)
+        if not response.existed:
             raise not_found("queue", request.name, call.namespace)
     return no_content()
 

@@ -12,6 +12,7 @@ from typing import NoReturn
 
 from node.api.admin.security import ENTRIES_MAX
 from node.api.context import DEFAULT_NAMESPACE
+from node.api.queues.named_queues import REMNANT_PREFIX
 from node.base.rpc.errors import RequestRefused, ignoring
 from node.base.rpc.fan_out import for_each
 from node.base.work.pace import paced
@@ -24,6 +25,7 @@ from node.protocols.http.rabbitmq.vhosts import own_namespace, require_hosts
 from node.v1 import provisioning_pb2 as provisioning
 from node.v1.virtual_hosts_pb2 import DeleteVirtualHostRequest, PutVirtualHostRequest, VirtualHost
 from quorumq.v1 import queues_pb2, routing_pb2, security_pb2
+from quorumq.v1.admin_pb2 import DeleteTopicRequest
 from quorumq.v1.connections_pb2 import (
     CloseConnectionRequest,
     ConnectionFilter,
@@ -50,6 +52,7 @@ async def delete_vhost(call: ManagementCall) -> JsonReply:
                 await call.api.security.set_user_note(user, host.namespace, (), call.context)
     await _close_connections(call)
     await _delete_queues(call)
+    await _delete_remnants(call)
     await _delete_routing(call)
     await _keep_one_defined(call)
     settings = DeleteVirtualHostRequest(namespace=host.namespace)
@@ -86,11 +89,19 @@ async def _check_contents(call: ManagementCall) -> None:
         for one in page.resources:
             if one.protection:
                 _refuse(one.protection)
+            if _is_left_by_queue(one):
+                continue
             if not one.queue or one.sqs or one.role == provisioning.RESOURCE_ROLE_RESERVED:
                 _refuse(f"another protocol or a copy uses {_described(one)}; delete that first")
     mappings = ListMqttMappingsRequest(namespace=call.namespace)
     if (await call.api.mqtt_admin.list_mqtt_mappings(mappings, call.context)).mappings:
         _refuse("it has MQTT mappings; delete them first")
+
+
+def _is_left_by_queue(resource: provisioning.Resource) -> bool:
+    """Returns whether the resource only holds the dead letters of a deleted queue."""
+    is_reserved = resource.role == provisioning.RESOURCE_ROLE_RESERVED
+    return is_reserved and f"/{REMNANT_PREFIX}" in resource.topic
 
 
 def _described(resource: provisioning.Resource) -> str:
@@ -145,6 +156,14 @@ async def _delete_queues(call: ManagementCall) -> None:
         async for page in call.pages(call.api.queues.list_queues, request):
             due = (info for info in page.queues if is_last_pass or has_foreign_topic(info))
             await for_each(due, delete, _AT_ONCE)
+
+
+async def _delete_remnants(call: ManagementCall) -> None:
+    request = provisioning.ListResourcesRequest(namespaces=[call.namespace])
+    async for page in call.pages(call.api.provisioning.list_resources, request):
+        for name in {one.topic: None for one in page.resources if _is_left_by_queue(one)}:
+            with ignoring("TOPIC_NOT_FOUND"):
+                await call.api.admin.delete_topic(DeleteTopicRequest(name=name), call.context)
 
 
 async def _delete_routing(call: ManagementCall) -> None:

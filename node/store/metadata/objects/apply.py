@@ -13,6 +13,7 @@ from dataclasses import replace
 
 from cluster import features
 from cluster.controller.commands import CatalogRefused, CatalogReply, Done
+from node.store.metadata.former_queues import count_shared_remnants
 from node.store.metadata.objects import commands as o
 from node.store.metadata.objects.model import (
     ALL_OBJECTS_BYTES_MAX,
@@ -96,7 +97,8 @@ def _refuse_further_queue(tables: TopicTables, put: o.PutObject) -> CatalogRefus
     host = host_in_force(tables, namespace)
     if host is None or not host.HasField("queues_max") or put.revision:
         return None
-    if tables.count_queues_in(namespace) < host.queues_max:
+    excess = tables.count_queues_in(namespace) - host.queues_max
+    if excess < 0 or excess < count_shared_remnants(tables, namespace):
         return None
     return over_limit(f'queue limit in vhost "{namespace}" ({host.queues_max}) is reached')
 
