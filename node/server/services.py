@@ -632,8 +632,7 @@ class Services:
         groups, share_groups, group_configs = self._new_group_apis()
         mappings = self._new_mapping_service()
         self._removal_gate: Gate = self._new_gate(mappings)
-        admin = self._admin
-        queues = QueueApi(self._queues, admission, admin.records, admin.ranking, admin.held_space)
+        queues = QueueApi(self._queues, admission, self._admin)
         renaming = StreamRenaming(router, access, self._random)
         connections = self._new_connection_api()
         admin = AdminApi(self._admin, admission, connections, self._barrier)

@@ -13,8 +13,7 @@ from functools import partial
 from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.queue_rights import declaring, queue_right, require_on_queue, with_chosen_name
 from node.api.access.rules import require
-from node.api.admin.held_space import HeldSpace
-from node.api.admin.ranking import Ranking
+from node.api.admin.service import AdminService
 from node.api.auth.permissions import Action, Permission
 from node.api.context import RequestContext
 from node.api.queues.census import QueueCensus, QueueTotals
@@ -22,7 +21,6 @@ from node.api.queues.listing import QueueListing
 from node.api.queues.named_queues import NamedQueueApi, QueueOwner
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.paging import PAGE_SIZE_MAX
-from node.delivery.subscriptions.records import AdminRecords
 from node.messaging.queues.replicated.directory import NamedQueue as Queue
 from node.messaging.queues.service import NamedQueues
 from node.messaging.queues.spec import QueueChange, QueueSpec
@@ -45,20 +43,13 @@ class QueueApi(NamedQueueApi):
     The name of a missing queue counts as a topic name.
     """
 
-    def __init__(
-        self,
-        service: NamedQueues,
-        admission: Admission,
-        records: AdminRecords,
-        ranking: Ranking,
-        held_space: HeldSpace,
-    ) -> None:
-        super().__init__(service, admission, held_space)
+    def __init__(self, service: NamedQueues, admission: Admission, admin: AdminService) -> None:
+        super().__init__(service, admission, admin.held_space)
         self._declarations = service.declarations
         self._directory = service.declarations.directory
-        self._records = records
-        self._ranking = ranking
-        self._census = QueueCensus(service, held_space.statistics)
+        self._records = admin.records
+        self._ranking = admin.ranking
+        self._census = QueueCensus(service, admin.held_space.statistics)
         # Listing needs no permission, because it omits the queues that the caller may not see.
         self.list_queues = admission.query("ListQueues", self._list, lambda *_: ())
 

@@ -13,7 +13,6 @@ from node.base.background.timing import QUICK_RETRY_S, poll_until, wait_at_most
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.fan_out import ask_each
 from node.delivery.queue.leader.leader_link import FindQueue
-from node.delivery.queue.leader.lifetime import abandoned
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.partition.commands import PurgeQueue
 from node.store.metadata.events.resources import Target
@@ -93,7 +92,7 @@ class DeadLetterCheck:
             return True
         leader = self._find_queue(local.group_id, row.subscription_id)
         if is_remnant(row):
-            await clear_remnant(leader)
+            await _discard_other_messages(leader)
             return not queue.dead_letter_records
         letters = leader.dead_letters
         end = local.store.machine.stable_offset
@@ -126,10 +125,7 @@ class DeadLetterCheck:
         return BoolValue(value=is_finished())
 
 
-async def clear_remnant(leader: QueueLeader) -> None:
-    """Ends the consumers of a remnant, and discards its messages other than the dead letters."""
-    for consumer in list(leader.consumers):
-        leader.sessions.reject(consumer, abandoned())
+async def _discard_other_messages(leader: QueueLeader) -> None:
     store = leader.local.store
     end = store.machine.stable_offset
     if leader.queue.pending_records(end):

@@ -12,6 +12,7 @@ from typing import ClassVar
 from cluster import features
 from cluster.controller.catalog import Catalog, Handlers
 from cluster.controller.commands import CatalogCommand, CatalogReply
+from node.store.metadata import remnant_deletions
 from node.store.metadata.copies import activate_topic
 from node.store.metadata.denied_sources import add_denied_sources, list_inheriting
 from node.store.metadata.events.model import RecordEvents
@@ -38,7 +39,6 @@ from node.store.metadata.shared.model import FIRST_INSTANCE_ID, topic_of_instanc
 from node.store.metadata.sweeps.apply import advance_sweep, wake_all
 from node.store.metadata.sweeps.model import AdvanceSweep, WakeAll
 from node.store.metadata.topics import apply as apply_topics
-from node.store.metadata.topics import apply_remnants
 from node.store.metadata.topics import closing as apply_closing
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics import growth as apply_growth
@@ -76,14 +76,14 @@ class TopicCatalog(MirrorTables, Catalog):
         t.FinishGrowth: apply_growth.finish_growth,
         t.CloseTopics: apply_closing.close_topics,
         t.ReopenTopics: apply_closing.reopen_topics,
-        t.DeleteTopic: apply_remnants.delete_topic,
+        t.DeleteTopic: remnant_deletions.delete_topic,
         RenameTopic: rename_topic,
         RecordEvents: lambda tables, command: tables.event_log.record_events(command),
         WakeAll: wake_all,
         AdvanceSweep: advance_sweep,
         t.CreateSubscription: apply_topics.create_subscription,
         t.AlterSubscription: apply_topics.alter_subscription,
-        t.DeleteSubscription: apply_remnants.delete_subscription,
+        t.DeleteSubscription: remnant_deletions.delete_subscription,
         t.SetIdleMarks: apply_topics.set_idle_marks,
         t.AllocateProducerIds: apply_topics.allocate_producer_ids,
         t.AdvanceVersion: apply_topics.advance_version,

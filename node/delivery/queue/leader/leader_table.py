@@ -147,6 +147,8 @@ class LeaderTable:
     def _configure(self, number: int, settings: QueueSettings) -> None:
         self._settings[number] = settings
         self.by_number[number].gate.follow(settings)
+        if settings.former_name:
+            self.by_number[number].dismiss_all()
         if settings.rules is None:
             self.with_rules.pop(number, None)
         else:

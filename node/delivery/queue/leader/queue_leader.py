@@ -271,6 +271,11 @@ class QueueLeader:
         self.sessions.dismiss(session_id, message)
         return self.closings.close(session_id)
 
+    def dismiss_all(self) -> None:
+        """Tells the consumers that the queue has been deleted, although its remnant stays."""
+        for consumer in list(self.consumers):
+            self.sessions.reject(consumer, abandoned())
+
     def close_interrupted(self, below: int) -> None:
         """Closes the sessions that were open when the topic became read-only. Their consumers have
         neither failed nor left, so no attempt counts and an auto-delete queue stays."""

@@ -27,7 +27,6 @@ from node.messaging.queues.replicated.declarations import QueueDeclarations
 from node.messaging.queues.replicated.directory import NamedQueue
 from node.messaging.queues.replicated.views import BrokerCall, QueueViews, count_as_ready
 from node.messaging.queues.spec import QueueChange, QueueSpec
-from node.store.metadata.former_queues import is_remnant
 from node.store.metadata.partition_router import PartitionOperation, PartitionRouter
 from node.store.metadata.policies.active_controls import active_controls
 from node.store.metadata.policies.matching import policies_of
@@ -279,9 +278,6 @@ class ReplicatedQueue:
             else:
                 await self._services.delete_unbound(self._row, delete, call)
         await self._services.spread()
-        if is_remnant(self._services.router.catalog.subscription_by_id(self.subscription_id)):
-            with suppress(RequestRefused):  # Its leaders end its consumers when they are asked.
-                await self.count(call, Deadline.of(call), renew=False)
         return info
 
     async def _checked_count(

@@ -18,7 +18,7 @@ from node.base.background.keyed_tasks import KeyedTasks
 from node.base.background.timing import wait_at_most
 from node.base.consent import counted_ends
 from node.base.rpc.errors import RequestRefused
-from node.delivery.dead_letters.check import DEAD_LETTERS_WAIT_S, clear_remnant
+from node.delivery.dead_letters.check import DEAD_LETTERS_WAIT_S
 from node.delivery.queue.leader.lifetime import Usage, abandoned
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.leader.registry import DispatcherRegistry, view_queue
@@ -192,8 +192,7 @@ class QueueViews:
 
     async def _delete(self, local: LocalReplica, leader: QueueLeader) -> None:
         if leader.settings().former_name:
-            await clear_remnant(leader)
-            return
+            return  # It has been deleted already.
         have_left = await _route_dead_letters(leader)
         await local.group.read_index()  # The queue may be in use under a newer leader.
         queue = self.declarations.directory.of_subscription(leader.queue.subscription_id)

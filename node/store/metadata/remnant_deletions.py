@@ -1,4 +1,4 @@
-"""Applies the deletions of topics and subscriptions, which may leave remnants (../remnants.py)."""
+"""Applies the deletions of topics and subscriptions, which may leave remnants (remnants.py)."""
 
 from __future__ import annotations
 
