@@ -42,7 +42,7 @@ _CATALOG_MACHINE = _each(
     "catalog denied_sources former_queues holding_queues restore routing security "
     "objects.apply objects.commands objects.model objects.virtual_hosts "
     "copies events.model events.names events.tables kinds mirrors policies.scope renaming sweeps "
-    "protection refusals shared "
+    "protection refusals remnant_deletions shared "
     "topics.apply topics.closing topics.commands topics.growth topics.model topics.tables",
 )
 

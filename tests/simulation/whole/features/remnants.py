@@ -7,6 +7,7 @@ target must get every letter.
 import asyncio
 
 from quorumq.errors import NotFound
+from quorumq.v1.admin_pb2 import RECORD_STATE_DEAD_LETTERING
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.whole.features import consents
 
@@ -61,7 +62,7 @@ class _Round(consents.Round):
     async def _letters(self):
         try:
             browsing = self.client.admin.browse_records(
-                self.name, "queue", states=["dead_lettering"]
+                self.name, "queue", states=[RECORD_STATE_DEAD_LETTERING]
             )
             return {one.record.value async for one in browsing}
         except NotFound:
