@@ -37,6 +37,7 @@ from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.drained_queues import drain_positions
 from node.store.metadata.events.resources import Target
 from node.store.metadata.former_queues import is_topic_of_remnants
+from node.store.metadata.objects.group_holds import needed_subscriptions
 from node.store.metadata.objects.group_records import active_group, empty_generation
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.policies.matching import policies_of
@@ -377,7 +378,7 @@ class IdleSubscriptions:
         catalog = self._catalog
         is_by_policy = "idle_expiry_ms" in settings_with_policies(catalog, row).by_policy
         is_owner = is_by_policy and owning_queue(catalog, topic) == row
-        is_alone = catalog.subscriptions_of(topic.number) == [row]
+        is_alone = needed_subscriptions(catalog, topic, self.router.wall_ms()) == [row]
         if is_alone and (is_owner or is_topic_of_remnants(topic)):
             return t.DeleteTopic(topic_id=topic.topic_id)
         return t.DeleteSubscription(subscription_id=row.subscription_id)
