@@ -150,7 +150,8 @@ class PersistentSessions:
                 # The stored session has ended. The next attempt creates a new one, so dead letters
                 # cannot keep the client out.
                 describe = partial(_clean_start_event, user) if clean_start else self._expiry_event
-                await self._delete(queue, describe, can_wait=False)
+                has_letters = await self._plan_deletion(queue) is not DeletionPlan.DELETE_ALL
+                await self._delete(queue, describe, spares_letters=has_letters)
                 if not expiry_s:
                     return None
             except RequestRefused as refused:
@@ -284,19 +285,23 @@ class PersistentSessions:
             await self._abandon(key, epoch)
 
     async def _delete(
-        self, queue: NamedQueue, describe: Callable[[Target], StoredEvent], *, can_wait: bool
+        self,
+        queue: NamedQueue,
+        describe: Callable[[Target], StoredEvent],
+        *,
+        spares_letters: bool = False,
     ) -> None:
-        """Deletes an ended session. If it `can_wait`, its dead letters may postpone that."""
-        catalog = self._router.catalog
-        if (target := Target.of_subscription(catalog, queue.subscription_id)) is None:
+        target = Target.of_subscription(self._router.catalog, queue.subscription_id)
+        if target is None or target.is_remnant:
             return
-        plan = await self._dead_letter_check.plan(target)
-        if target.is_remnant or (plan is DeletionPlan.POSTPONE and can_wait):
-            return
-        spares_letters = plan is not DeletionPlan.DELETE_ALL
         delete = partial(self._declarations.delete, queue, spares_letters=spares_letters)
         async with self._events.deleting(target, describe(target)):
             await self._delete_unbound(queue, delete, BrokerCall())
+
+    async def _plan_deletion(self, queue: NamedQueue) -> DeletionPlan:
+        if (target := Target.of_subscription(self._router.catalog, queue.subscription_id)) is None:
+            return DeletionPlan.DELETE_ALL
+        return await self._dead_letter_check.plan(target)
 
     def _expiry_event(self, target: Target) -> StoredEvent:
         """Describes an expiry, whose cause is a policy if its limit is below the client's."""
@@ -314,8 +319,11 @@ class PersistentSessions:
             return
         for queue in list(self._declarations.directory.of_topic(topic.name)):
             is_meant = subscription_id in ("", queue.subscription_id)
-            if is_meant and client_id_of(queue) is not None:
-                await self._delete(queue, self._expiry_event, can_wait=True)
+            if not is_meant or client_id_of(queue) is None:
+                continue
+            if (plan := await self._plan_deletion(queue)) is not DeletionPlan.POSTPONE:
+                spares_letters = plan is DeletionPlan.SPARE_LETTERS
+                await self._delete(queue, self._expiry_event, spares_letters=spares_letters)
 
     async def _serve_push(self, push: pb.MqttPush) -> pb.MqttPushResults:
         """Passes pushed records to their connections. UNSPECIFIED means that one is not here."""
