@@ -35,33 +35,6 @@ async def limit(client, pattern="^work$", length_max=2, **how):
 
 
 @with_client(nodes=1)
-async def test_alterations_that_delete_need_consent(cluster, client):
-    await client.admin.create_topic("work")
-    await client.admin.create_subscription("work", "queue", kind="queue")
-    await client.admin.create_subscription("work", "idle", kind="stream")
-    await client.routing.declare_queue("named")
-    for _ in range(5):
-        await client.send("work", b"job")
-        await client.send("named", b"job")
-    await asyncio.sleep(5)
-    own_policy = queues.QueueConfig(length_max=0)
-    changes = (
-        lambda **how: client.admin.alter_subscription("work", "idle", idle_expiry_ms=9**9, **how),
-        lambda **how: client.routing.declare_queue("named", policy=own_policy, **how),
-        lambda **how: client.admin.alter_topic("work", retention_ms=3_600, **how),
-    )
-    for change in changes:
-        with pytest.raises(FailedPrecondition, match=r"allow_data_loss is needed.* 5 messages"):
-            await change()
-    await client.admin.alter_topic("work", retention_ms=3_600_000)
-    assert (await unsettled(client), await unsettled(client, "named")) == (5, 5)
-    for change in changes:
-        await change(allow_data_loss=True)
-    await asyncio.sleep(60)
-    assert (await unsettled(client), await unsettled(client, "named")) == (0, 0)
-
-
-@with_client(nodes=1)
 async def test_adding_partitions_to_a_compacted_topic_needs_consent(cluster, client):
     await client.admin.create_topic("prices", compaction=True)
     await client.admin.alter_topic("prices", partitions=2)

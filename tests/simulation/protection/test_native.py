@@ -36,27 +36,13 @@ async def ready(client):
 
 @BY_POLICY
 @with_client(nodes=1)
-async def test_no_call_removes_the_backlog(_cluster, client, *, by_policy):
+async def test_a_preview_and_a_later_loss_are_refused_too(_cluster, client, *, by_policy):
     await protected_queue(client, by_policy)
     admin = client.admin
-    records = pb.DeleteRecordsRequest(topic=JOBS, before=[{"partition": 0, "offset": 3}])
-    letters = pb.CancelRecordsRequest(topic=JOBS, subscription="queue", waiting_dead_letters=True)
+    letters = pb.RedriveRequest(dead_letter_topic=JOBS, discard=True)
     for call in (
-        lambda: client.routing.delete_queue(JOBS, force=True),
-        lambda: client.routing.purge_queue(JOBS, force=True),
-        lambda: admin.delete_topic(JOBS),
-        lambda: admin.delete_subscription(JOBS, "queue"),
-        lambda: admin.purge(JOBS, "queue"),
-        lambda: admin.seek(JOBS, "queue", "latest"),
-        lambda: admin.seek(JOBS, "queue", 1, **ANYWAY),
-        lambda: admin._call(methods.DELETE_RECORDS, records),
-        lambda: admin._call(methods.CANCEL_RECORDS, letters),
-        lambda: admin._call(
-            methods.REDRIVE, pb.RedriveRequest(dead_letter_topic=JOBS, discard=True)
-        ),
+        lambda: admin._call(methods.REDRIVE, letters),
         lambda: admin.alter_topic(JOBS, retention_ms=60_000, **ANYWAY),
-        lambda: admin.alter_topic(JOBS, retention_ms=1_000, protected=False, **ANYWAY),
-        lambda: admin.alter_subscription(JOBS, "queue", idle_expiry_ms=5_000, **ANYWAY),
         lambda: client.policies.set_policy("cap", "", priority=9, length_max=1, **ANYWAY),
         lambda: client.policies.set_policy("guard", "jobs", message_ttl_ms=60_000, **ANYWAY),
         lambda: preview(client, delete_queue={"name": JOBS}),

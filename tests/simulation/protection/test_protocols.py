@@ -1,30 +1,21 @@
-"""Each protocol refuses to remove what is protected, with an error that is not retried."""
+"""Tests what a protection means in each protocol beyond single calls, which ../removals has."""
 
 import asyncio
 
 import pytest
-from kafka.protocol import admin as wire
 from kafka.protocol import consumer
 
 from node.protocols.activemq.openwire import commands as c
-from node.protocols.amqp import methods as m
 from node.protocols.kafka.errors import KafkaCode
-from node.store.metadata.topics.model import RETAINED_TOPIC
 from quorumq.v1.admin_pb2 import CreateTopicRequest
 from quorumq.v1.policies_pb2 import DeletePolicyRequest, SetPolicyRequest
-from tests.conformance.delivery_backends import with_client
-from tests.simulation.amqp.client import closes
-from tests.simulation.amqp10.management import Management
 from tests.simulation.api.adapters import ANYONE
-from tests.simulation.kafka.admin import SET, alter
 from tests.simulation.kafka.harness import KafkaCluster
 from tests.simulation.kafka.share_admin import ShareAdmin
 from tests.simulation.management.harness import with_shop
 from tests.simulation.matrix.clients import with_every_client
 from tests.simulation.openwire.client import JmsClient, Thrown
-from tests.simulation.protection.harness import protect, refused
 from tests.simulation.redis.harness import ErrorReply
-from tests.simulation.sqs.harness import fails
 
 TEXT = "is protected by policy guard. To lift that"
 REFUSED = KafkaCode.POLICY_VIOLATION
@@ -33,25 +24,6 @@ REFUSED = KafkaCode.POLICY_VIOLATION
 async def protect_all(clients):
     policy = {"name": "guard", "pattern": "^prod", "settings": {"protected": True}}
     await clients.api.policies.set_policy(SetPolicyRequest(policy=policy), ANYONE)
-
-
-@with_every_client
-async def test_amqp_and_jms(clients):
-    await clients.amqp.declare("prod", durable=True)
-    await clients.jms.send(c.WireQueue("prod"), "job")
-    await protect_all(clients)
-    for method in (m.QueuePurge(queue="prod"), m.QueueDelete(queue="prod")):
-        channel = await clients.cluster.channel()
-        with closes("channel", 406, TEXT):
-            await channel.call(method)
-    management = await Management.on(clients.amqp10)
-    for path in ("/queues/prod", "/queues/prod/messages"):
-        status, text = await management.call("DELETE", path)
-        assert (status, TEXT in text) == (400, True)
-    removal = c.DestinationInfo(clients.jms.id, c.WireQueue("prod"), c.DestinationChange.REMOVE)
-    with pytest.raises(Thrown, match=TEXT):
-        await clients.jms.call(removal)
-    assert await clients.amqp.count("prod") == 1
 
 
 @with_every_client
@@ -72,21 +44,6 @@ async def test_only_a_durable_subscriber_of_a_topic_stays(clients):
 
 
 @with_every_client
-async def test_sqs(clients):
-    sqs = clients.sqs
-    await sqs.create("prod")
-    await sqs.send("prod", "job")
-    await protect_all(clients)
-    for operation in ("PurgeQueue", "DeleteQueue"):
-        with fails("UnsupportedOperation", TEXT):
-            await sqs.call(operation, "prod")
-    with fails("UnsupportedOperation", TEXT):
-        await sqs.set("prod", MessageRetentionPeriod="60")
-    await sqs.set("prod", VisibilityTimeout="5")
-    assert len(await sqs.receive("prod")) == 1
-
-
-@with_every_client
 async def test_redis(clients):
     call = clients.redis.call
     for key in ("other", "prod"):
@@ -95,14 +52,8 @@ async def test_redis(clients):
     await call("EXPIRE", "prod", "5")
     await call("XADD", "prod", "MAXLEN", "9", "*", "a", "b")
     await protect_all(clients)
-    for command in (
-        *("DEL other prod", "FLUSHALL", "RENAME prod free", "RENAME other prod", "EXPIRE prod 0"),
-        *("XTRIM prod MAXLEN 0", "XDEL prod 1-1", "XDELEX prod IDS 1 1-1"),
-        *("XADD prod MAXLEN 0 * a b", "XACKDEL prod workers IDS 1 1-1"),
-        *("XGROUP DESTROY prod workers", "XGROUP SETID prod workers $"),
-    ):
-        with pytest.raises(ErrorReply, match=f"^ERR .*{TEXT}"):
-            await call(*command.split())
+    with pytest.raises(ErrorReply, match=f"^ERR .*{TEXT}"):
+        await call("DEL", "other", "prod")
     await clients.redis.multi(["XADD", "prod", "MAXLEN", "0", "*", "a", "b"], ["DEL", "prod"])
     await asyncio.sleep(30)
     await call("XGROUP", "SETID", "prod", "workers", "0")
@@ -137,50 +88,6 @@ async def test_the_first_kafka_group_cannot_skip_waiting_records(clients):
     assert answer.topics[0].partitions[0].committed_offset == 0
     with pytest.raises(ErrorReply, match="is protected"):
         await clients.redis.call("XGROUP", "CREATE", "prod", "g", "$")
-
-
-@with_every_client
-async def test_kafka(clients):
-    kafka = clients.kafka
-    await kafka.create_topic("prod")
-    for _ in range(3):
-        await clients.redis.call("XADD", "prod", "*", "a", "b")
-    await protect_all(clients)
-    (deleted,) = (await kafka.call(wire.DeleteTopicsRequest(topic_names=["prod"]), 5)).responses
-    assert (deleted.error_code, TEXT in deleted.error_message) == (REFUSED, True)
-    topic = wire.DeleteRecordsRequest.DeleteRecordsTopic
-    cut = topic(name="prod", partitions=[topic.DeleteRecordsPartition(partition_index=0, offset=2)])
-    answer = await kafka.call(wire.DeleteRecordsRequest(topics=[cut], timeout_ms=5_000), 2)
-    assert answer.topics[0].partitions[0].error_code == REFUSED
-    assert await alter(kafka, ("retention.ms", SET, "1000"), name="prod") == REFUSED
-    assert await alter(kafka, ("retention.ms", SET, "86400000"), name="prod") == 0
-
-    reader = ShareAdmin(clients.cluster, "readers")
-    tool = ShareAdmin(
-        clients.cluster, "readers", KafkaCluster.connect(clients.cluster, client_id="admin")
-    )
-    assert [await commit(reader, offset) for offset in (1, 2)] == [0, 0]
-    assert [await commit(tool, offset) for offset in (3, 1)] == [REFUSED, 0]
-    assert await reader.delete() == "POLICY_VIOLATION"
-    topic = consumer.OffsetDeleteRequest.OffsetDeleteRequestTopic
-    named = topic(name="prod", partitions=[topic.OffsetDeleteRequestPartition(partition_index=0)])
-    answer = await reader.call(consumer.OffsetDeleteRequest(group_id="readers", topics=[named]), 0)
-    assert answer.topics[0].partitions[0].error_code == REFUSED
-
-    shares = ShareAdmin(clients.cluster)
-    assert await shares.reset(0, topic="prod") == ["NONE"]
-    assert await shares.reset(2, topic="prod") == ["POLICY_VIOLATION"]
-    assert await shares.delete_offsets("prod") == "POLICY_VIOLATION"
-    assert await shares.offsets() == [(0, 3)]
-
-
-@with_client(nodes=1)
-async def test_retained_mqtt_messages(_cluster, client):
-    await client.admin.create_topic(RETAINED_TOPIC, compaction=True)
-    await client.send(RETAINED_TOPIC, b"on", key=b"lamp")
-    await protect(client, name=RETAINED_TOPIC)
-    with refused():
-        await client.mqtt.delete_retained("#")
 
 
 @pytest.mark.longer
