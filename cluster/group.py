@@ -408,7 +408,8 @@ class Group:
         Returns the messages that may be sent immediately, whether this group needs an fsync of the
         batch, and the checkpoint to fetch, if any.
         """
-        self.notice_lost_leadership()
+        if self._notified_leader_term and self.core.role is not Role.LEADER:
+            self._notify_leadership()  # `notice_lost_leadership`, without the cost of a call
         if self._proposals.unmerged:
             self._proposals.append_merged()
         if not self.core.has_output:
