@@ -124,7 +124,7 @@ REDIS = Table(
         _row(
             "XACKDEL KEY queue IDS 1 @3",
             t.only(3),
-            prepare=partial(_call, "XCLAIM KEY queue worker 0 @3 FORCE"),
+            prepare=partial(_call, "XREADGROUP GROUP queue worker COUNT 4 STREAMS KEY >"),
         ),
         t.consuming("xreadgroup xack", receivers.Redis, on=(_Group, Queue)),
     ],
