@@ -14,9 +14,9 @@ DESTINATIONS = (
         (
             Change(
                 "node/protocols/activemq/stomp/session.py",
-                "            return self.client.send(message, answer.finish)\n",
-                "            answer.finish()\n"
-                "            return self.client.send(message, answer.finish)\n",
+                "        return self.client.send(message, answer.finish, transaction=",
+                "        answer.finish()\n"
+                "        return self.client.send(message, answer.finish, transaction=",
             ),
         ),
     ),

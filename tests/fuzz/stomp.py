@@ -111,13 +111,16 @@ class _Echo:
         methods = ("wake", "close", "holds", "tag_of", "settle")
         return SimpleNamespace(unacknowledged=1, **dict.fromkeys(methods, self._one))
 
+    def begin(self, _name: Hashable) -> SimpleNamespace:
+        return SimpleNamespace(failure=None)
+
     def _one(self, *_: object, **__: object) -> int:
         return 1
 
     async def _wait(self, *_: object) -> None:
         await asyncio.sleep(0.001)
 
-    begin = rollback = resume = _one
+    rollback = resume = _one
     create_temporary = remove_durable = remove_shared = commit = flush = close = _wait
 
 
