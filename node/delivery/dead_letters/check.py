@@ -15,6 +15,7 @@ from node.base.rpc.fan_out import ask_each
 from node.delivery.queue.leader.leader_link import FindQueue
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.partition.commands import PurgeQueue
+from node.partition.queues.queue import Queue
 from node.store.metadata.events.resources import Target
 from node.store.metadata.former_queues import allows_remnants, is_remnant
 from node.store.metadata.partition_router import PartitionOperation, PartitionRouter, propose
@@ -37,13 +38,15 @@ class DeadLetterCheck:
         self._router = router
         self._find_queue = find_queue
         self._drain = router.offer("queue.drain_dead_letters", self._drain_here)
+        self._needs_no_remnant = router.offer("queue.needs_no_remnant", self._needs_no_remnant_here)
         self._finish_expiry = router.offer("queue.finish_expiry", self._finish_expiry_here)
 
     async def plan(self, target: Target) -> DeletionPlan:
-        if await self.have_left(target):
-            return DeletionPlan.DELETE_ALL
+        have_left = await self.have_left(target)
         if target.is_remnant or not allows_remnants(self._router.catalog):
-            return DeletionPlan.POSTPONE
+            return DeletionPlan.DELETE_ALL if have_left else DeletionPlan.POSTPONE
+        if have_left and await self._all_agree(self._needs_no_remnant, target, Deadline(HOLD_S)):
+            return DeletionPlan.DELETE_ALL
         is_finished = await self._all_agree(self._finish_expiry, target, Deadline(HOLD_S))
         return DeletionPlan.SPARE_LETTERS if is_finished else DeletionPlan.POSTPONE
 
@@ -93,7 +96,7 @@ class DeadLetterCheck:
         leader = self._find_queue(local.group_id, row.subscription_id)
         if is_remnant(row):
             await _discard_other_messages(leader)
-            return not queue.dead_letter_records
+            return not (queue.dead_letter_records or queue.prepared)
         letters = leader.dead_letters
         end = local.store.machine.stable_offset
 
@@ -104,6 +107,19 @@ class DeadLetterCheck:
         await wait_at_most(deadline.left_s(), leader.catch_up())
         await poll_until(is_decided, QUICK_RETRY_S, deadline)
         return not (leader.has_ended or letters.may_be_in_transit(end))
+
+    async def _needs_no_remnant_here(self, local: LocalReplica, request: StringValue) -> BoolValue:
+        """Also considers the backlog, because these queues admit consumers until they are gone."""
+        await local.group.read_index()
+        machine = local.store.machine
+        for row in self._queues(local.topic, request.value):
+            if (queue := machine.queues.get(row.subscription_id)) is None:
+                continue
+            has_target = self._has_target(row)
+            may_reject_more = has_target and queue.backlog_records(machine.stable_offset)
+            if may_reject_more or needs_remnant(queue, has_target=has_target):
+                return BoolValue(value=False)
+        return BoolValue(value=True)
 
     async def _finish_expiry_here(self, local: LocalReplica, request: StringValue) -> BoolValue:
         """Returns whether all expired messages have become dead letters. A remnant would discard
@@ -123,6 +139,14 @@ class DeadLetterCheck:
 
         await poll_until(is_finished, QUICK_RETRY_S, deadline)
         return BoolValue(value=is_finished())
+
+
+def needs_remnant(queue: Queue, *, has_target: bool) -> bool:
+    """Returns whether a deletion could lose dead letters that have a target. The rejection of a
+    record that a consumer or a transaction holds may still be applied before the deletion is."""
+    if queue.dead_letters:
+        return True
+    return has_target and bool(queue.kept_letters or queue.leased_records or queue.prepared)
 
 
 async def _discard_other_messages(leader: QueueLeader) -> None:

@@ -57,6 +57,8 @@ from quorumq.v1.messaging_pb2 import AckRequest
 _QUIESCE_S = 1.0
 _IDLE_S = 1.0
 
+type _DueSettlements = Sequence[tuple[PartitionHoldings, int]]  # see `SharedSession.settlements`
+
 
 class BufferCount(NamedTuple):
     """Describes what a source has leased ahead. Without a `session_id`, that is nothing."""
@@ -106,6 +108,7 @@ class ReplicatedSource:
         self._is_turn_due = False
         self._must_send = False  # Settlements may wait no longer for others.
         self._timer = Timer()
+        self._due_before_departure: _DueSettlements = ()  # see `_is_departure_delayed`
 
     # --- consumers -------------------------------------------------------------------------------
 
@@ -126,6 +129,10 @@ class ReplicatedSource:
     def detach(self, receiver: PushReceiver) -> None:
         self.roster.leave(receiver)
         if self.shared is not None and not self._rotation:
+            settings = self.settings()
+            if settings and settings.rules and settings.rules.auto_delete:
+                self._due_before_departure = self.shared.settlements()
+                self._must_send = True
             self.window.give_back(self.shared)
         self.changed()
 
@@ -238,12 +245,7 @@ class ReplicatedSource:
         roster = self.roster
         version = self.roster.version
         self._must_send = True
-        await self.until(
-            lambda: (
-                roster.confirmed_version >= version
-                and all(holdings.is_void or holdings.confirmed >= count for holdings, count in due)
-            )
-        )
+        await self.until(lambda: roster.confirmed_version >= version and _are_confirmed(due))
         if not self._rotation:  # The node may be about to stop.
             await self._until_resumed()
 
@@ -358,7 +360,7 @@ class ReplicatedSource:
         self.roster.cancel_all(why)
 
     def has_waiters(self) -> bool:
-        return bool(self._waiters)
+        return bool(self._waiters or self._due_before_departure)
 
     def changed(self) -> None:
         if not self._is_turn_due:
@@ -384,13 +386,24 @@ class ReplicatedSource:
                 self._arrange_tick(shared)
             if self._on_groups is not None and shared.has_groups:
                 self._on_groups()
-        # The next single active consumer must not start before this one's messages are back.
-        is_leaving = self._rotation.is_single_active and not self.roster.count
-        if not (is_leaving and shared is not None and shared.paused):
+        if self._due_before_departure and _are_confirmed(self._due_before_departure):
+            self._due_before_departure = ()
+        if self.roster.count or not self._is_departure_delayed():
             self.roster.sync()
         for waiter, is_done in self._waiters.items():
             if not waiter.done() and (self.failure is not None or is_done()):
                 waiter.set_result(None)
+
+    def _is_departure_delayed(self) -> bool:
+        """Returns whether the leaders must not learn yet that the last consumer has left.
+
+        The report would overtake earlier settlements. An auto-delete queue would then be deleted
+        before a rejected message has become a dead letter, and the next single active consumer
+        would start before this one's messages are back.
+        """
+        if self._due_before_departure:
+            return True
+        return bool(self._rotation.is_single_active and self.shared and self.shared.paused)
 
     def _serve_buffer(self, shared: SharedSession) -> None:
         """Delivers what consumers have room for, and gives back what must not wait for them."""
@@ -453,3 +466,7 @@ class ReplicatedSource:
             self.window.tick(self.shared)
             self._must_send = True
             self._turn()
+
+
+def _are_confirmed(due: _DueSettlements) -> bool:
+    return all(holdings.is_void or holdings.confirmed >= count for holdings, count in due)

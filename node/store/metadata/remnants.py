@@ -44,7 +44,7 @@ type Deletion = DeleteTopic | DeleteSubscription
 class DeletionPlan(Enum):
     """Says how a deletion that is due deals with a queue's dead letters."""
 
-    DELETE_ALL = auto()  # None of them is on its way to a target.
+    DELETE_ALL = auto()  # None of them is on its way to a target, and no more can arise.
     SPARE_LETTERS = auto()
     POSTPONE = auto()
 

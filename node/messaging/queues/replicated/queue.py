@@ -305,9 +305,12 @@ class ReplicatedQueue:
                 await self._services.spread()
                 if (info := await self._checked_count(request, emptiness, call)) is None:
                     return None
+                # The caller can still reject a message that it holds, on another channel.
+                may_reject = info.unacknowledged_messages > 0 and self.keeps_rejected()
+                spares_letters = may_reject or info.account.kept_dead_letters > 0
                 try:
                     await self._services.declarations.delete(
-                        self._row, call, closed, spares_letters=info.account.kept_dead_letters > 0
+                        self._row, call, closed, spares_letters=spares_letters
                     )
                 except RequestRefused:
                     if not (closing.has_reopened(closed) and deadline.left_s() > 0):

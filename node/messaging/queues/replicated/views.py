@@ -18,7 +18,7 @@ from node.base.background.keyed_tasks import KeyedTasks
 from node.base.background.timing import wait_at_most
 from node.base.consent import counted_ends
 from node.base.rpc.errors import RequestRefused
-from node.delivery.dead_letters.check import DEAD_LETTERS_WAIT_S
+from node.delivery.dead_letters.check import DEAD_LETTERS_WAIT_S, needs_remnant
 from node.delivery.queue.leader.lifetime import Usage, abandoned
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.leader.registry import DispatcherRegistry, view_queue
@@ -193,13 +193,14 @@ class QueueViews:
     async def _delete(self, local: LocalReplica, leader: QueueLeader) -> None:
         if leader.settings().former_name:
             return  # It has been deleted already.
-        have_left = await _route_dead_letters(leader)
+        await _route_dead_letters(leader)
         await local.group.read_index()  # The queue may be in use under a newer leader.
         queue = self.declarations.directory.of_subscription(leader.queue.subscription_id)
         target = Target.of_subscription(self.router.catalog, leader.queue.subscription_id)
         if queue is None or target is None or leader.has_ended:
             return
-        spares_letters = not have_left or leader.dead_letters.waiting_below > 0
+        has_target = leader.settings().keeps_dead_letters
+        spares_letters = needs_remnant(leader.queue, has_target=has_target)
         expiry = target.limits().values.get("idle_expiry_ms")
         is_auto_delete = queue.subscription_config.declared.auto_delete
         if expiry is None or (is_auto_delete and leader.consumers.presence.had_consumer):
@@ -317,8 +318,7 @@ async def _may_find_match(leader: QueueLeader, consumer: AttachedConsumer) -> bo
     return True
 
 
-async def _route_dead_letters(leader: QueueLeader) -> bool:
-    """Gives the present dead letters some time to leave, and returns whether they have."""
+async def _route_dead_letters(leader: QueueLeader) -> None:
+    """Gives the present dead letters some time to leave."""
     below = leader.queue.next_dead_letter
     await wait_at_most(DEAD_LETTERS_WAIT_S, leader.dead_letters.until_moved_or_kept(below))
-    return leader.queue.dead_letters.first_number >= below
