@@ -28,6 +28,7 @@ from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, check_within
 from node.base.rpc.field_masks import refuse_unknown_fields
 from node.base.work.pace import paced
+from node.delivery.dead_letters.redrive_destinations import QUEUE_DELETED
 from node.delivery.dead_letters.selection import (
     SELECTED_RECORDS_MAX,
     encode_arguments,
@@ -37,6 +38,7 @@ from node.delivery.dead_letters.selection import (
 from node.delivery.dead_letters.targets import TargetFinder
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.former_queues import is_remnant
 from node.store.metadata.partition_router import PartitionRouter, full_name
 from node.store.metadata.read_only import require_writable
 from node.store.metadata.survey import is_surveyed, surveyed_topics
@@ -75,6 +77,9 @@ class AdminRedrives:
             if request.subscription:
                 raise bad_request("kept_by", "cannot be combined with subscription")
             await require_kept_letters(self.access, topic, request.kept_by, deadline)
+            keeper = self.access.catalog.subscription_by_name(topic.number, request.kept_by)
+            if is_remnant(keeper) and not (request.discard or request.destination_topic):
+                raise RequestRefused.from_error(QUEUE_DELETED.error)
         resolved = pb.RedriveRequest()  # the request with full names, as the operation stores it
         resolved.CopyFrom(request)
         resolved.dead_letter_topic = topic.name

@@ -26,6 +26,7 @@ from node.delivery.dead_letters.letters import (
 )
 from node.delivery.dead_letters.redrive_receiver import RedriveReceiver
 from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.former_queues import is_remnant
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.policies.exemptions import is_mqtt_queue
 from node.store.metadata.policies.queues import settings_with_policies
@@ -43,6 +44,11 @@ _FIRST_EPOCH = 1  # Every partition that existed before a growth refuses it.
 
 GONE = RequestRefused("SUBSCRIPTION_NOT_FOUND", "the subscription was deleted meanwhile")
 QUEUE_FULL = RequestRefused("QUOTA", "the queue has reached a limit; repeat when it has room")
+QUEUE_DELETED = RequestRefused(
+    "BAD_REQUEST",
+    "the queue was deleted, and its remnant takes no messages: name another destination, as with"
+    " `--to TOPIC SUBSCRIPTION`",
+)
 _NO_MQTT_TOPIC = RequestRefused(
     "BAD_REQUEST", "MQTT clients cannot receive a record whose subject or key is no MQTT topic"
 )
@@ -154,6 +160,8 @@ class Destinations:
         if row.kind is not SubscriptionKind.QUEUE:
             text = f"{topic.name} has no queue subscription {row.name}, but one of kind STREAM"
             return RequestRefused("SUBSCRIPTION_NOT_FOUND", text)
+        if is_remnant(row):
+            return QUEUE_DELETED
         return _Queue(topic, row, is_mqtt_queue(self._router.catalog, row))
 
     async def _room_in(self, queue: _Queue, partition: int) -> _Room:

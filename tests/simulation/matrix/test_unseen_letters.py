@@ -8,6 +8,7 @@ from node.api.auth.permissions import Action
 from node.base.rpc.errors import RequestRefused
 from node.protocols.amqp import methods as m
 from node.store.metadata.topics import commands as t
+from quorumq.errors import InvalidRequest
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.queues_pb2 import DeathHistory
 from tests.simulation.amqp.client import closes
@@ -115,10 +116,15 @@ async def test_an_operator_can_move_the_letters_but_not_into_the_remnant(cluster
     await reject_new(await declared(cluster, durable=True, **EXPIRING), b"letter")
     await cluster.until(lambda: remnants(cluster), "the expiry")
     remnant = remnant_of(cluster)
-    operation = await ended(cluster, await begin(remnant))
-    assert operation.state == admin.OPERATION_STATE_FAILED
+    with pytest.raises(InvalidRequest, match="the queue was deleted"):
+        await begin(remnant)
+    other = await declared(cluster, "other", **into("nowhere"))
+    await reject_new(other, b"kept")
     await asyncio.sleep(RETRY_S)
-    other = await declared(cluster, "other")
+    to = {"destination_topic": remnant.name, "destination_subscription": remnant.subscription}
+    operation = await ended(cluster, await begin(other, **to))
+    assert operation.state == admin.OPERATION_STATE_FAILED
+    assert "the queue was deleted" in operation.error.message
     await redriven(remnant, destination_topic="other", destination_subscription="queue")
     assert await other.values() == [b"letter"]
     await cluster.until(lambda: not remnants(cluster), "the end of the remnant")

@@ -9,6 +9,7 @@ from node.api.admin.problems.model import NOTICE, WARNING, problem
 from node.base.control_text import described_limit, described_pause
 from node.base.rpc.readable_names import readable
 from node.base.units import counted, shown_duration
+from node.store.metadata.former_queues import REMNANT_PREFIX
 from node.store.metadata.topics.labels import owners_label
 from quorumq.v1 import admin_pb2 as pb
 
@@ -142,10 +143,12 @@ def _dead_letter_problems(one: pb.SubscriptionStatistics) -> Iterator[pb.Problem
 
 
 def _commands(one: pb.SubscriptionStatistics) -> str:
-    listing = shlex.join(["quorumq", "dlq", "list", one.topic, "--kept-by", one.name])
-    return (
-        f"`{listing}` lists the letters, `dlq redrive` retries them, and `dlq purge` discards them"
-    )
+    letters = shlex.join([one.topic, "--kept-by", one.name])
+    redrive = "`dlq redrive` retries them"
+    if f"/{REMNANT_PREFIX}" in f"/{one.topic}/{one.name}":  # Their queue was deleted.
+        redrive = f"`quorumq dlq redrive {letters} --to TOPIC SUBSCRIPTION` moves them"
+    listing = f"`quorumq dlq list {letters}` lists the letters"
+    return f"{listing}, {redrive}, and `dlq purge` discards them"
 
 
 def _label(one: pb.SubscriptionStatistics) -> str:

@@ -122,12 +122,13 @@ class Target(NamedTuple):
         place = remnant.topic.name
         if remnant.subscription is not None:
             place = f"subscription {remnant.subscription.name} of {place}"
-        details = filter(None, (event.detail, f"its dead letters stay in {place}"))
+        letters = "any dead letters" if count and not count.dead_letters else "its dead letters"
+        details = filter(None, (event.detail, f"{letters} stay in {place}"))
         return replace(event, detail="; ".join(details))
 
     def idle_expiry(self, period_ms: int) -> StoredEvent:
         if self.is_remnant:
-            return self.event("IdleExpiry", "the dead letters of the deleted queue have gone")
+            return self.event("DeleteRemnant", "no dead letter of the deleted queue was left")
         policy = self.limits().policy_of(["idle_expiry_ms"])
         return self.event("IdleExpiry", unused_for(period_ms), policy)
 
