@@ -93,8 +93,12 @@ def require_consent(request: Change, impact: PolicyImpact, action: str = "this c
 def refuse_data_loss(impact: PolicyImpact, action: str, flag: str = ALLOW_DATA_LOSS) -> None:
     """Raises RequestRefused if the action needs that field of its request."""
     if impact.may_delete_data:
-        text = f"is needed, because {action} {described_loss(impact, is_conditional=True)}"
-        raise RequestRefused("OPERATION_CONFLICT", f"{flag} {text}", violations=[(flag, text)])
+        raise flag_needed(f"{action} {described_loss(impact, is_conditional=True)}", flag)
+
+
+def flag_needed(why: str, flag: str = ALLOW_DATA_LOSS) -> RequestRefused:
+    text = f"is needed, because {why}"
+    return RequestRefused("OPERATION_CONFLICT", f"{flag} {text}", violations=[(flag, text)])
 
 
 def require_covered(consent: bytes, impact: PolicyImpact, action: str) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from node.base.units import counted
 from quorumq.v1.policies_pb2 import PolicyImpact, ResourceImpact
 
 RESOURCES_MAX = 100
@@ -53,23 +54,19 @@ def described_loss(impact: PolicyImpact, *, is_conditional: bool = False) -> str
     ):
         if count:
             action = f"would {verb}" if is_conditional else f"{verb}s"
-            parts.append(f"{action} {bound}{_counted(count, noun)}{suffix}")
+            parts.append(f"{action} {bound}{counted(count, noun)}{suffix}")
     if count := impact.held_messages:
-        parts.append(f"may delete {_counted(count, 'message')} that consumers hold, if returned")
+        parts.append(f"may delete {counted(count, 'message')} that consumers hold, if returned")
     if count := sum(resource.stranded_messages for resource in impact.resources):
-        parts.append(f"may revive deleted keys among {_counted(count, 'compacted record')}")
+        parts.append(f"may revive deleted keys among {counted(count, 'compacted record')}")
     unreachable = impact.incomplete_resources - impact.unexamined_resources
     if unreachable > 0:
-        parts.append(f"may delete data of {_counted(unreachable, 'unreachable resource')}")
+        parts.append(f"may delete data of {counted(unreachable, 'unreachable resource')}")
     if impact.resources:
         names = [repr(resource.queue or resource.topic) for resource in impact.resources]
         more = " and others" if len(names) > _RESOURCES_NAMED else ""
         summary = " and ".join(parts) or "may delete messages"
         parts = [f"{summary} (in {', '.join(names[:_RESOURCES_NAMED])}{more})"]
     if count := impact.unexamined_resources:
-        parts.append(f"may delete data of {_counted(count, 'unexamined resource')}")
+        parts.append(f"may delete data of {counted(count, 'unexamined resource')}")
     return " and ".join(parts) or "may delete messages"
-
-
-def _counted(count: int, noun: str) -> str:
-    return f"{count:,} {noun}" if count == 1 else f"{count:,} {noun}s"

@@ -142,6 +142,7 @@ from node.messaging.policies.impact import ImpactEstimator
 from node.messaging.policies.protected_losses import ProtectedLosses
 from node.messaging.policies.service import PolicyService
 from node.messaging.policies.sweeper import PolicySweeper
+from node.messaging.policies.topic_scans import ProtectedSenders
 from node.messaging.queues.counting import QueueCounter
 from node.messaging.queues.following.readers import TopicReaders
 from node.messaging.queues.refused_copies import RefusedCopies
@@ -272,8 +273,20 @@ class Services:
         self._estimator = ImpactEstimator(
             router, self._queues, find_queue, self._consuming.dead_letter_check, self._routing.work
         )
+        senders = ProtectedSenders(router.catalog)
+
+        def note_senders() -> None:
+            for topic in router.catalog.changed_shared.values():
+                senders.note(topic)
+
+        router.watch_catalog(note_senders)
         self._protected_losses: ProtectedLosses = ProtectedLosses(
-            router.catalog, self._estimator, self._events, self._wall_ms, self._barrier.spread
+            router.catalog,
+            senders,
+            self._estimator,
+            self._events,
+            self._wall_ms,
+            self._barrier.spread,
         )
         self._arrivals = ArrivalEstimator(router.catalog, self._estimator, self._wall_ms)
         self._mirror_context = MirrorContext(

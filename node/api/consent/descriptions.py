@@ -53,8 +53,7 @@ from quorumq.v1.queues_pb2 import DeclareQueueRequest, DeleteQueueRequest, Purge
 
 REMOVE_NOTHING = frozenset(
     (
-        *("CreateTopic", "DeclareExclusiveQueue", "PutVirtualHost", "DeleteVirtualHost"),
-        *("Unbind", "Unsubscribe", "DeleteExchange", "SetTopicAttributes"),
+        *("DeclareExclusiveQueue", "PutVirtualHost", "DeleteVirtualHost", "SetTopicAttributes"),
         *("ReleaseLeases", "KickSession", "CloseConnection", "CancelOperation"),
         *("CreateSchedule", "CancelSchedule", "AbortTransaction"),  # No queue has their messages.
         *("Login", "Logout", "CreateUser", "AlterUser", "AlterScramCredentials", "SetUserNote"),
@@ -67,7 +66,10 @@ REMOVE_NOTHING = frozenset(
 )
 # These remove messages only through settings and routes. ProtectedLosses sees their commands.
 CHECKED_AS_COMMANDS = frozenset(
-    ("CreateSubscription", "AlterGroupConfigs", "DeclareExchange", "Bind", "Subscribe")
+    (
+        *("CreateTopic", "CreateSubscription", "AlterGroupConfigs"),
+        *("DeclareExchange", "DeleteExchange", "Bind", "Unbind", "Subscribe", "Unsubscribe"),
+    )
 )
 # No protection covers what these can remove: MQTT sessions, inactive copies and lost replicas.
 REMOVE_UNPROTECTED = frozenset(

@@ -10,12 +10,11 @@ from functools import partial
 from typing import Any, TypedDict
 
 from node.base.impact_text import ALREADY_ACCEPTED, described_loss
-from node.base.rpc.provisioning_methods import PREVIEW_CALLS
 from node.cli.framework import failures, option
 from node.cli.framework.output import Output, as_dict, shown, shown_name
 from node.cli.framework.session import confirm, current_output, options, run, yes_option
-from node.definitions.plan.contents import removal_impact
-from node.v1.provisioning_pb2 import PlannedCall, PreviewCallsRequest
+from node.definitions.plan.contents import impact_of_call, removal_impact
+from node.v1.provisioning_pb2 import PlannedCall
 from quorumq import Client, QuorumqError, methods
 from quorumq.errors import ConnectionLost, InternalError, RequestTimeout, Unavailable
 from quorumq.v1 import policies_pb2 as pb
@@ -62,15 +61,12 @@ def warn_of_losses(impact: pb.PolicyImpact | None, action: str) -> None:
     with redirect_stdout(sys.stderr):
         print_losses(impact)
     if impact.may_delete_data:
-        for text in (*impact.warnings, f"{action} {described_loss(impact)}"):
-            failures.warn(shown(text))
+        _warn(*impact.warnings, f"{action} {described_loss(impact)}")
 
 
-async def impact_of_call(
-    client: Client, call: PlannedCall, *, fails_if_refused: bool = False
-) -> pb.PolicyImpact:
-    request = PreviewCallsRequest(calls=[call], fails_if_refused=fails_if_refused)
-    return (await client.routing._call(PREVIEW_CALLS, request)).impact
+def _warn(*texts: str) -> None:
+    for text in texts:
+        failures.warn(shown(text))
 
 
 async def alteration_impact(client: Client, **alteration: Any) -> pb.PolicyImpact:
@@ -85,8 +81,7 @@ def show_dry_run(estimate: Estimator) -> None:
     if output.form != "table":
         output.one({"dry_run": True, "impact": as_dict(impact)})
         return
-    for warning in impact.warnings:
-        failures.warn(shown(warning))
+    _warn(*impact.warnings)
     print_losses(impact)
     loss = described_loss(impact) if impact.may_delete_data else "deletes no messages"
     print(shown(f"This change {loss}."))
@@ -128,8 +123,7 @@ def confirm_pauses(yes: bool, pauses: Sequence[AlterSubscriptionRequest]) -> lis
     covers any number of messages, because the backlogs keep growing."""
     impacts = _estimated(*(partial(alteration_impact, subscription=pause) for pause in pauses))
     harmless = (impact for impact in impacts if not impact.may_delete_data)
-    for text in dict.fromkeys(text for impact in harmless for text in impact.warnings):
-        failures.warn(shown(text))
+    _warn(*dict.fromkeys(text for impact in harmless for text in impact.warnings))
     for impact in impacts:
         impact.consent = impact.unlimited_consent
     return _confirm_losses(yes, impacts, "this pause")
@@ -158,8 +152,7 @@ def confirm_removal(yes: bool, doing: str, question: str, **removal: Any) -> byt
         return b""
     with preparing_question(yes, doing):
         (impact,) = _estimated(partial(removal_impact, **removal))
-    for text in impact.warnings:
-        failures.warn(shown(text))
+    _warn(*impact.warnings)
     loss = described_loss(impact) if impact.may_delete_data else "deletes no messages"
     confirm(yes, doing, question, effect=f"This {loss}")
     return impact.consent
@@ -212,8 +205,7 @@ def warn_of_deletion(yes: bool, call: PlannedCall) -> None:
     async def warn(client: Client) -> None:
         with suppress(QuorumqError):  # The deletion reports its own failure.
             impact = await impact_of_call(client, call)
-            for text in impact.warnings:
-                failures.warn(shown(text))
+            _warn(*impact.warnings)
             if impact.warnings:
                 with redirect_stdout(sys.stderr):
                     print_losses(impact)

@@ -22,7 +22,6 @@ from node.cli.framework.impacts import (
     alteration_options,
     confirm_alteration,
     confirm_removal,
-    impact_of_call,
     preparing_question,
     show_dry_run,
     warn_of_deletion,
@@ -43,6 +42,7 @@ from node.cli.resources.topics import (
     set_protection,
     warn_if_placed_otherwise,
 )
+from node.definitions.plan.contents import impact_of_call
 from node.store.metadata.topics.name_search import qualified_name
 from node.v1.provisioning_pb2 import PlannedCall
 from quorumq import Client, methods

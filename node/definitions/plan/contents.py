@@ -1,12 +1,13 @@
-"""Counts the messages of resources, and builds the request that deletes one."""
+"""Previews single calls, and builds the request that deletes a resource."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from node.base.impact_text import add_up
+from node.base.rpc.provisioning_methods import PREVIEW_CALLS
 from node.store.metadata.topics.model import namespace_of
-from node.v1.provisioning_pb2 import Resource
+from node.v1.provisioning_pb2 import PlannedCall, PreviewCallsRequest, Resource
 from quorumq import Client, methods
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.policies_pb2 import PolicyImpact, PreviewRemovalRequest
@@ -17,6 +18,14 @@ async def removal_impact(client: Client, **removal: Any) -> PolicyImpact:
     """Previews a call, which is given as a field of PreviewRemovalRequest."""
     request = PreviewRemovalRequest(**removal)
     return (await client.admin._call(methods.PREVIEW_REMOVAL, request)).impact
+
+
+async def impact_of_call(
+    client: Client, call: PlannedCall, *, fails_if_refused: bool = False
+) -> PolicyImpact:
+    """Raises FeatureNotEnabled if the call has a setting that needs a newer release."""
+    request = PreviewCallsRequest(calls=[call], fails_if_refused=fails_if_refused)
+    return (await client.routing._call(PREVIEW_CALLS, request)).impact
 
 
 async def contents(client: Client, *queues: Resource) -> PolicyImpact:

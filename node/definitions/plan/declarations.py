@@ -17,6 +17,7 @@ from node.api.queues.arguments import with_recorded
 from node.base.rpc.errors import RequestRefused
 from node.definitions.parse import sections as s
 from node.definitions.parse.resource_forms import redeclared
+from node.definitions.plan.contents import impact_of_call
 from node.definitions.plan.kinds import ResourceKind
 from node.definitions.plan.planner import Change, Conflict, Kind, Loss, fixed_setting, loss_of
 from node.definitions.plan.settings import (
@@ -28,7 +29,7 @@ from node.definitions.plan.settings import (
     nested,
 )
 from node.definitions.plan.state import ClusterState
-from node.definitions.preview.ordering import planned_call, preview
+from node.definitions.preview.ordering import planned_call
 from node.protocols.amqp.arguments import InvalidArgument, declared_arguments, queue_config
 from node.store.metadata.topics.model import namespace_of
 from node.v1.provisioning_pb2 import Resource
@@ -112,4 +113,4 @@ class DeclarationKind(Kind[Resource]):
         return None if wanted is None else await ResourceKind(self.client).change(current, wanted)
 
     async def _risk(self, request: DeclareQueueRequest) -> Loss | None:
-        return loss_of((await preview(self.client.routing, [planned_call(request)])).impact)
+        return loss_of(await impact_of_call(self.client, planned_call(request)))

@@ -10,7 +10,7 @@ Policies and topics go ahead of new resources if they can, because they decide h
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from copy import deepcopy
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -73,11 +73,6 @@ def planned_call(request: Message, *, creates: bool = False) -> PlannedCall:
     call = PlannedCall(creates=creates)
     getattr(call, _FIELD_OF_REQUEST[request.DESCRIPTOR.full_name]).CopyFrom(request)
     return call
-
-
-async def preview(routing: Routing, calls: Iterable[PlannedCall]) -> PreviewCallsResponse:
-    """Raises FeatureNotEnabled if a call has a setting that needs a newer release."""
-    return await routing._call(PREVIEW_CALLS, PreviewCallsRequest(calls=calls))
 
 
 async def schedule_changes(routing: Routing, trial: Planner) -> None:
@@ -157,7 +152,8 @@ class _Search:
         series = *self._taken, *steps
         if series not in self._previews:
             calls = (call for step in series for call in step.calls)
-            self._previews[series] = await preview(self._routing, calls)
+            request = PreviewCallsRequest(calls=calls)
+            self._previews[series] = await self._routing._call(PREVIEW_CALLS, request)
         return self._previews[series]
 
     async def _is_harmless(self, step: _Step, final: PreviewCallsResponse) -> bool:

@@ -9,15 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from node.base.consent import is_covered, require_consent, warn_of_time
+from node.base.consent import flag_needed, is_covered, require_consent, warn_of_time
 from node.base.impact_text import described_loss
 from node.base.rpc.call import Deadline
-from node.base.rpc.errors import RequestRefused
 from node.messaging.mirrors.context import MirrorContext
 from node.messaging.mirrors.progress import CLOCK_SKEW_MS
 from node.messaging.mirrors.run import MirrorRun, PromotionStuck
 from node.messaging.policies.service import identity_of
-from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.drained_queues import drained_subscriptions
 from node.store.metadata.mirrors.model import FOLLOWING_PHASES, StoredMirror
 from node.store.metadata.policies.matching import policies_of
@@ -46,14 +44,6 @@ async def promotion_impact(
     return impact
 
 
-def _refuse_doubtful_time(context: MirrorContext, row: StoredMirror) -> None:
-    """Raises RequestRefused if a promotion may end the delays and TTLs of the source early."""
-    if warning := _time_warning(context, row):
-        text = f"is needed, because {warning}"
-        violations = [("allow_data_loss", text)]
-        raise RequestRefused("OPERATION_CONFLICT", f"allow_data_loss {text}", violations=violations)
-
-
 def _time_warning(context: MirrorContext, row: StoredMirror) -> str:
     """Says why this cluster's time may be ahead of that by which the source dated its records."""
     if not row.peer_cluster_id:  # The records of another kind of broker are dated here.
@@ -78,8 +68,8 @@ async def require_promotion_consent(
     """
     if request.allow_data_loss:
         return
-    if not request.consent:
-        _refuse_doubtful_time(context, row)
+    if not request.consent and (warning := _time_warning(context, row)):
+        raise flag_needed(warning)
     is_last_copy = request.force or drained_subscriptions(row.position)
     if (is_last_copy or request.consent) and (impact := await _own_impact(context, row)):
         require_consent(request, impact, "this promotion")
@@ -103,15 +93,13 @@ async def review_copied_rest(run: MirrorRun, report: MirrorPromotion) -> None:
 async def _own_impact(context: MirrorContext, row: StoredMirror) -> PolicyImpact | None:
     """Leaves out what the source would have deleted too. That grows with every second in which
     records age, and must not stop a failover."""
-    return await promotion_impact(context, row, _copied_policies(context.catalog, row))
-
-
-def _copied_policies(catalog: TopicCatalog, mirror: StoredMirror) -> list[Policy]:
-    return [
+    catalog = context.catalog
+    copied = [
         policy
         for policy in policies_of(catalog).policies
-        if catalog.is_copied(mirror.number, catalog.object_by_name(*identity_of(policy)))
+        if catalog.is_copied(row.number, catalog.object_by_name(*identity_of(policy)))
     ]
+    return await promotion_impact(context, row, copied)
 
 
 class PromotionWatch:

@@ -9,27 +9,24 @@ As in impact.py, an estimate collects *questions* for the leaders of partitions,
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from node.base.rpc.call import Deadline
 from node.base.work.pace import paced
-from node.delivery.dead_letters.targets import TargetFinder
+from node.delivery.dead_letters.targets import TargetFinder, subscription_id_of
 from node.messaging.policies.advice import target_warning
+from node.messaging.policies.change import QueueVersion
 from node.messaging.policies.impact import SHARED_QUESTIONS_MAX, ImpactEstimator
 from node.messaging.policies.impact_estimate import Estimate
 from node.messaging.policies.sweeper import REMOVING_FIELDS
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.planned import PlannedCatalog
 from node.store.metadata.policies import matching, precedence
-from node.store.metadata.policies.queues import (
-    exclusive_values,
-    settings_with_policies,
-    subscription_values,
-)
-from node.store.metadata.policies.subjects import queue_kind, queue_subject
+from node.store.metadata.policies.queues import exclusive_values, settings_with_policies
+from node.store.metadata.policies.subjects import queue_kind
 from node.store.metadata.policies.topics import effective_settings
-from node.store.metadata.topics.model import Subscription, Topic
-from node.store.metadata.topics.names import escape
+from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.subscription_settings import queue_settings
 from node.v1.policies_pb2 import PartitionImpactRequest
 from quorumq.v1 import policies_pb2 as pb
@@ -47,19 +44,17 @@ class Backlog(NamedTuple):
     config: QueueConfig
 
 
+@dataclass(eq=False, repr=False)
 class ArrivalEstimator:
     """Returns each estimate as a PolicyImpact, like that of a change of policies."""
 
-    def __init__(
-        self, catalog: TopicCatalog, estimator: ImpactEstimator, wall_ms: Callable[[], int]
-    ) -> None:
-        self._catalog = catalog
-        self._estimator = estimator
-        self._wall_ms = wall_ms
+    _catalog: TopicCatalog
+    _estimator: ImpactEstimator
+    _wall_ms: Callable[[], int]
 
     def _begin(self, old: TopicCatalog, *, activates_copies: bool = False) -> Estimate:
         new = PlannedCatalog(self._catalog, activates_copies=activates_copies)
-        return Estimate(old, new, self._wall_ms(), activates_copies=activates_copies)
+        return Estimate(old, new, self._wall_ms())
 
     async def of_copies(
         self,
@@ -92,8 +87,7 @@ class ArrivalEstimator:
                     shared_questions += len(estimate.questions.by_id) - questions_before
         if unexamined_topics > 0:
             estimate.report.leave_out(unexamined_topics, may_lose=True)
-        await self._estimator.ask_leaders(estimate, deadline)
-        return _concluded(estimate)
+        return await self._concluded(estimate, deadline)
 
     async def of_ended_drain(self, numbers: Iterable[int], deadline: Deadline) -> pb.PolicyImpact:
         """Returns what is lost if the subscriptions that a drain has kept from expiring do so."""
@@ -103,14 +97,23 @@ class ArrivalEstimator:
             topic = None if row is None else catalog.topic(row.topic)
             if row is None or topic is None:
                 continue
-            expiry = self._effective_values(row).get("idle_expiry_ms")
+            expiry = QueueVersion(catalog, row).values_with_sources.get("idle_expiry_ms")
             rules = queue_settings(row.settings).rules
             if expiry or (rules and rules.auto_delete):
                 request = PartitionImpactRequest(subscription_id=row.subscription_id)
                 request.limits.idle_expiry_ms = expiry.value if expiry else 0
                 estimate.questions.ask(topic, row, request)
+        return await self._concluded(estimate, deadline)
+
+    async def _concluded(self, estimate: Estimate, deadline: Deadline) -> pb.PolicyImpact:
+        """Returns the impact, without the expiry of empty queues. Only a loss has warnings."""
         await self._estimator.ask_leaders(estimate, deadline)
-        return _concluded(estimate)
+        for resource in estimate.report.resources.values():
+            resource.expires &= resource.deleted_messages > 0
+        impact = estimate.report.concluded()
+        if not impact.may_delete_data:
+            del impact.warnings[:]
+        return impact
 
     async def of_backlogs(self, namespace: str, backlogs: Iterable[Backlog]) -> pb.PolicyImpact:
         """Returns what would be removed here, although the source would keep it, if nobody consumed
@@ -142,8 +145,7 @@ class ArrivalEstimator:
         at_source = precedence.with_source(
             precedence.values_of(config, (_TTL, *precedence.DEAD_LETTER_FIELDS)), precedence.OWN
         )
-        key = f"{namespace}/{escape(backlog.name)}"
-        row = self._estimator.subscription_of(key)
+        row = catalog.subscription_by_id(subscription_id_of(catalog, namespace, backlog.name))
         topic = None if row is None else catalog.topic(row.topic)
         if row is None or topic is None:  # The drain has yet to create the queue.
             subject = matching.Subject(namespace, backlog.name, queue_kind(config))
@@ -152,7 +154,7 @@ class ArrivalEstimator:
                 resource.settings.append(_TTL)
             return "dead_letter_exchange" in here  # Its target is checked once the queue exists.
         resource.settings.extend(self._stricter_retention(topic, config))
-        here = self._effective_values(row)
+        here = QueueVersion(catalog, row).values_with_sources
         is_sooner = _expires_sooner(here, at_source)
         if resource.settings or _TTL not in here:
             return False  # Retention makes no dead letters, and nothing expires without a TTL.
@@ -161,7 +163,7 @@ class ArrivalEstimator:
             route = exchange.value, routing_key.value if routing_key else None
             estimate.report.warn(target_warning(catalog, namespace, *route))
         forecast = await self._estimator.forecast_unread(estimate, row)
-        if forecast.is_endangered:
+        if forecast.arrivals:
             estimate.report.endangered.add(backlog.name)
         is_dead_lettered = settings_with_policies(catalog, row).gives_up_expired
         if is_sooner:
@@ -185,10 +187,6 @@ class ArrivalEstimator:
             names.append("retention_ms")
         return names
 
-    def _effective_values(self, row: Subscription) -> precedence.Settings:
-        matched = matching.policies_of(self._catalog).matching(queue_subject(self._catalog, row))
-        return subscription_values(self._catalog, row, matched)
-
 
 def _may_remove_more(policies: matching.PolicySet, expected: matching.PolicySet) -> bool:
     """Returns whether the policies other than the expected ones can cause a loss."""
@@ -201,13 +199,3 @@ def _may_remove_more(policies: matching.PolicySet, expected: matching.PolicySet)
 def _expires_sooner(here: precedence.Settings, there: precedence.Settings) -> bool:
     """Returns whether messages expire sooner in this cluster than at their source."""
     return _TTL in here and (_TTL not in there or here[_TTL].value < there[_TTL].value)
-
-
-def _concluded(estimate: Estimate) -> pb.PolicyImpact:
-    """Returns the impact, without the expiry of empty queues, and with warnings only for a loss."""
-    for resource in estimate.report.resources.values():
-        resource.expires &= resource.deleted_messages > 0
-    impact = estimate.report.concluded()
-    if not impact.may_delete_data:
-        del impact.warnings[:]
-    return impact

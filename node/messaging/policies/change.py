@@ -8,13 +8,14 @@ from functools import cached_property
 from node.messaging.policies.stricter import Values, plain_values
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.planned import PlannedCatalog
-from node.store.metadata.policies.matching import Matched, Subject, policies_of
+from node.store.metadata.policies.matching import Matched, PolicySet, Subject, policies_of
 from node.store.metadata.policies.precedence import Settings
 from node.store.metadata.policies.queues import settings_with_policies, subscription_values
 from node.store.metadata.policies.subjects import queue_subject, topic_subject
 from node.store.metadata.policies.topics import settings_under, topic_values
 from node.store.metadata.topics.model import Subscription, Topic
 from node.store.metadata.topics.topic_settings import TopicSettings
+from quorumq.v1.policies_pb2 import Policy
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +65,16 @@ class Change:
         self.old_policies = policies_of(old)
         self.new_policies = policies_of(new)
         self.changed_policies = self.new_policies.without(self.old_policies)
+        self.replaced_policies = self.old_policies.without(self.new_policies)  # or deleted
+
+    def policies_in(self, namespace: str) -> PolicySet:
+        """Returns the old and the new ones. Any of them may take the place of a changed one."""
+        policies = *self.old_policies.policies, *self.changed_policies.policies
+        return PolicySet(one for one in policies if one.namespace == namespace)
+
+    def differing_in(self, namespace: str) -> list[Policy]:
+        policies = *self.replaced_policies.policies, *self.changed_policies.policies
+        return [one for one in policies if one.namespace == namespace]
 
     def topic_versions(self, old: Topic, new: Topic) -> tuple[TopicVersion, TopicVersion]:
         # Policies match both versions by what the topic is now. That is in `new.base`, the node's

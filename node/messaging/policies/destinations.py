@@ -12,12 +12,13 @@ from typing import Any
 
 from google.protobuf.message import Message
 
+from node.messaging.policies.change import QueueVersion
 from node.messaging.policies.stricter import plain_values
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.policies.matching import ResourceKind, Subject, policies_of
 from node.store.metadata.policies.precedence import DEAD_LETTER_FIELDS, RETRY_FIELDS
-from node.store.metadata.policies.queues import exclusive_values, subscription_values
-from node.store.metadata.policies.subjects import queue_subject, topic_subject
+from node.store.metadata.policies.queues import exclusive_values
+from node.store.metadata.policies.subjects import topic_subject
 from node.store.metadata.policies.topics import effective_settings, topic_values
 from node.store.metadata.topics.delivery_controls import CONTROL_FIELDS
 from node.store.metadata.topics.model import Subscription, Topic
@@ -58,7 +59,7 @@ _EVALUATED_LIMITS = {"message_ttl_ms", "idle_expiry_ms", "length_max", "length_b
 
 
 def unevaluated_settings(
-    catalog: TopicCatalog, topic: Topic, *, is_accepted: bool, lifetime_ms: float
+    catalog: TopicCatalog, topic: Topic, is_accepted: bool, lifetime_ms: float
 ) -> set[str]:
     """Returns the names of such settings of a topic and its queues.
 
@@ -117,9 +118,7 @@ def _has_other_fields(topic: Topic) -> bool:
 def _settings_of_queue(catalog: TopicCatalog, row: Subscription) -> set[str]:
     """Returns the names of the settings that a queue has, by itself or through policies."""
     config = SubscriptionConfig.FromString(row.settings)
-    matched = policies_of(catalog).matching(queue_subject(catalog, row))
-    values = _given(config) | _given(effective_config(config))
-    values |= plain_values(subscription_values(catalog, row, matched))
+    values = _given(config) | _given(effective_config(config)) | QueueVersion(catalog, row).values
     return {name for name, value in values.items() if value is not False and value != ""}
 
 

@@ -10,9 +10,12 @@ Traffic continues meanwhile, so the result is not exact.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import Iterable, Iterator
 from copy import deepcopy
+from dataclasses import dataclass
 from functools import partial
+from itertools import islice
+from math import inf
 from typing import cast
 
 from node.base.rpc.call import HOLD_S, Deadline
@@ -24,29 +27,29 @@ from node.delivery.dead_letters.check import DeadLetterCheck
 from node.delivery.dead_letters.targets import TargetFinder
 from node.delivery.queue.leader.leader_link import FindQueue
 from node.messaging.policies import losses
+from node.messaging.policies.change import QueueVersion
 from node.messaging.policies.impact_estimate import Estimate, PlannedChange
 from node.messaging.policies.letters import Forecast, PlannedRouting
 from node.messaging.policies.report import ImpactReport
+from node.messaging.policies.stricter import LOOK_AHEAD_MS
 from node.messaging.policies.sweeper import REMOVING_FIELDS
 from node.messaging.policies.topic_losses import topic_losses
-from node.messaging.policies.topic_scans import dedicated_topics, shared_topics
+from node.messaging.policies.topic_scans import shared_pages
 from node.messaging.queues.replicated.queue import ReplicatedQueue
 from node.messaging.queues.replicated.views import BrokerCall
 from node.messaging.queues.service import NamedQueues
 from node.store.metadata.events.resources import Target
 from node.store.metadata.partition_router import PartitionRouter
-from node.store.metadata.policies.matching import PolicySet, policies_of
 from node.store.metadata.policies.precedence import DEAD_LETTER_FIELDS
 from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.policies.topics import effective_settings
 from node.store.metadata.read_only import stored_id
 from node.store.metadata.routing.model import PREDECLARED
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
-from node.store.metadata.topics.subscription_settings import queue_settings
+from node.store.metadata.topics.subscription_settings import QueueRules, queue_settings
 from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica.local import LocalReplica
 from node.v1.policies_pb2 import ExpectedLetters, PartitionImpact, PartitionImpactRequest
-from quorumq.v1.policies_pb2 import Policy
 from quorumq.v1.queues_pb2 import DEATH_REASON_EXPIRED
 
 SHARED_QUESTIONS_MAX = 1_000
@@ -56,48 +59,36 @@ _EXACT_ROUNDS = 4
 
 # These can delete a queue without messages, or the consumed records of its topic.
 _REMOVING_WHEN_EMPTY = "idle_expiry_ms", "retention_ms", "retention_bytes"
-_PAGE_TOPICS = 250
 
 _Partition = tuple[str, int]  # the key of a question, and a group id
 
 
+@dataclass(eq=False, repr=False)
 class ImpactEstimator:
     """Makes estimates, and answers their questions for the partitions that this node leads."""
 
-    def __init__(
-        self,
-        router: PartitionRouter,
-        queues: NamedQueues,
-        find_queue: FindQueue,
-        dead_letter_check: DeadLetterCheck,
-        work: WorkBudget,
-    ) -> None:
-        self._router = router
-        self._catalog = router.catalog
-        self._queues = queues
-        self._find_queue = find_queue
-        self._dead_letter_check = dead_letter_check
-        self._work = work
-        self._losses = router.offer("policy.impact", self._losses_here)
+    _router: PartitionRouter
+    _queues: NamedQueues
+    _find_queue: FindQueue
+    _dead_letter_check: DeadLetterCheck
+    _work: WorkBudget
 
-    def subscription_of(self, key: str) -> Subscription | None:
-        queue = self._queues.declarations.directory.get(key)
-        return None if queue is None else self._catalog.subscription_by_id(queue.subscription_id)
+    def __post_init__(self) -> None:
+        self._catalog = self._router.catalog
+        self._losses = self._router.offer("policy.impact", self._losses_here)
 
     async def estimate(self, planned: PlannedChange, deadline: Deadline) -> ImpactReport:
         """Examines the topics and queues that the plan alters, and all others in its namespaces."""
         estimate = Estimate(self._catalog, planned.catalog, planned.now_ms)
-        altered = planned.catalog.altered_topics()
-        async for topic in paced(altered):
+        async for topic in paced(planned.catalog.altered_topics()):
             await estimate.add_topic(topic)
             _ask_for_stranded_keys(estimate, topic)
         async for row in paced(planned.catalog.planned_subscriptions.values()):
             if row and row.kind is SubscriptionKind.STREAM:
                 estimate.add_stream(row)
-        examined = {topic.number for topic in altered}
         listing_deadline = deadline.half()
         for namespace in sorted(planned.namespaces):
-            await self._add_namespace(estimate, namespace, examined, listing_deadline)
+            await self._add_namespace(estimate, namespace, listing_deadline)
         await self._await_arrivals(estimate, deadline.half())
         await self.ask_leaders(estimate, deadline)
         return estimate.report
@@ -123,27 +114,17 @@ class ImpactEstimator:
                 request.drops_dead_letters = True  # Only then does a leader count them.
                 estimate.questions.ask(topic, row, request)
 
-    async def _add_namespace(
-        self, estimate: Estimate, namespace: str, examined: set[int], deadline: Deadline
-    ) -> None:
+    async def _add_namespace(self, estimate: Estimate, namespace: str, deadline: Deadline) -> None:
         catalog = self._catalog
-        before, after = (
-            [one for one in policies_of(state).policies if one.namespace == namespace]
-            for state in (catalog, estimate.new)
-        )
-        changes_policies = before != after
-        async for topic in dedicated_topics(catalog, namespace):
-            if topic.number not in examined:
-                await estimate.add_topic(topic)
+        changes_policies = bool(estimate.change.differing_in(namespace))
+        async for topic in paced(sorted(catalog.topics_in(namespace), key=lambda one: one.name)):
+            await estimate.add_topic(topic)
         if changes_policies:
-            await self._add_shared(estimate, namespace, examined, before, after, deadline)
+            await self._add_shared(estimate, namespace, deadline)
         else:  # The change can at most release the waiting dead letters of shared queues.
-            visited = 0
-            async for topic in shared_topics(catalog, namespace):
-                if visited >= SHARED_QUESTIONS_MAX or not deadline.left_s():
-                    break
-                visited += 1
-                if topic.number not in examined:
+            first = list(islice(catalog.shared.names(f"{namespace}/"), SHARED_QUESTIONS_MAX))
+            async for topic in paced(filter(None, map(catalog.topic_by_name, first))):
+                if deadline.left_s():
                     await estimate.add_topic(topic)
         names = [row.name for row in catalog.exchanges.values() if row.namespace == namespace]
         async for name in paced((*PREDECLARED, *names)):
@@ -153,30 +134,21 @@ class ImpactEstimator:
             if subject := target.subject(catalog, info.config):
                 estimate.add_exclusive_queue(subject, info)
 
-    async def _add_shared(
-        self,
-        estimate: Estimate,
-        namespace: str,
-        examined: set[int],
-        before: list[Policy],
-        after: list[Policy],
-        deadline: Deadline,
-    ) -> None:
+    async def _add_shared(self, estimate: Estimate, namespace: str, deadline: Deadline) -> None:
         """Stops at the deadline or after many questions, each of which loads an instance. The other
         topics then count as incomplete if the old or new policies can remove anything.
 
         Among very many queues, those with messages therefore come first."""
-        policies = PolicySet(before + after)
+        change = estimate.change
+        policies = change.policies_in(namespace)
         # A policy that uncovers another changes what that one applies to.
-        changed = PolicySet([one for one in after if one not in before])
-        if any(one not in after for one in before):
-            changed = policies
+        changed = policies if change.replaced_policies else change.changed_policies
         questions = estimate.questions.by_id
         questions_max = len(questions) + SHARED_QUESTIONS_MAX
         left = self._catalog.shared.count_in(namespace)
         skips_empty = left > SHARED_QUESTIONS_MAX and not changed.sets(*_REMOVING_WHEN_EMPTY)
         empty: dict[str, Topic] = {}
-        async for page in _pages(shared_topics(self._catalog, namespace)):
+        async for page in shared_pages(self._catalog, namespace):
             found = await self._empty_queues(page, deadline) if skips_empty else {}
             empty |= found
             left -= len(found)
@@ -185,15 +157,14 @@ class ImpactEstimator:
                 if len(questions) >= questions_max or not deadline.left_s():
                     break
                 left -= 1
-                if topic.number not in examined:
-                    await estimate.add_topic(topic)
+                await estimate.add_topic(topic)
             if left > 0 and (len(questions) >= questions_max or not deadline.left_s()):
                 may_lose = policies.sets(*REMOVING_FIELDS, *DEAD_LETTER_FIELDS)
                 estimate.report.leave_out(left, may_lose=may_lose)
                 return
         # These lose nothing, but add to the number of changed queues and to the warnings.
         async for subscription_id, topic in paced(empty.items()):
-            if deadline.left_s() and topic.number not in examined:
+            if deadline.left_s() and subscription_id not in questions:
                 await estimate.add_topic(topic)
                 questions.pop(subscription_id, None)
 
@@ -251,11 +222,13 @@ class ImpactEstimator:
                 total.add_arrivals(forecast)
             pending = await _make_room(estimate, total, empties=rounds > _EXACT_ROUNDS)
             pending += await _make_room_in_topics(estimate, total)
-        await _add_overflow(estimate, total)
+        discarding = await _add_overflow(estimate, total) | _soon_expiring(estimate, total)
         async for (key, _), (answer, forecast) in paced(answers.items()):
             estimate.report.add_answer(key, answer)
-            if forecast.is_endangered:
+            if forecast.arrivals:
                 estimate.report.endangered.add(key)
+            if not discarding.isdisjoint(forecast.arrivals):
+                estimate.report.discarded.add(key)
 
     async def _ask(
         self, estimate: Estimate, routing: PlannedRouting, deadline: Deadline, partition: _Partition
@@ -328,16 +301,6 @@ class ImpactEstimator:
         )
 
 
-async def _pages(topics: AsyncIterator[Topic]) -> AsyncIterator[list[Topic]]:
-    page = []
-    async for topic in topics:
-        page.append(topic)
-        if len(page) == _PAGE_TOPICS:
-            yield page
-            page = []
-    yield page
-
-
 def _ask_for_stranded_keys(estimate: Estimate, topic: Topic) -> None:
     """A key that moves to an added partition leaves its value behind, where no later tombstone
     removes it. A reader of a compacted topic then finds the deleted key again."""
@@ -348,18 +311,26 @@ def _ask_for_stranded_keys(estimate: Estimate, topic: Topic) -> None:
         estimate.questions.ask(topic, None, request)
 
 
+def _dropping_head(
+    estimate: Estimate, numbers: Iterable[int]
+) -> Iterator[tuple[Topic, Subscription, QueueRules]]:
+    """Yields those of the queues that make room for arriving messages."""
+    for row in filter(None, map(estimate.new.subscription, sorted(numbers))):
+        topic = estimate.new.topic(row.topic)
+        rules = settings_with_policies(estimate.new, row).rules
+        if topic and rules and rules.drops_head:
+            yield topic, row, rules
+
+
 async def _make_room(estimate: Estimate, total: Forecast, *, empties: bool) -> list[str]:
     """Lowers the limits in the questions for queues that drop their head by what they receive, or
     to 0 with `empties`. Returns the keys of the questions that have changed."""
     changed = set()
-    async for number in paced(total.arrivals):
-        row = estimate.old.subscription(number) and estimate.new.subscription(number)
-        topic = row and estimate.new.topic(row.topic)
-        rules = row and settings_with_policies(estimate.new, row).rules
-        if not (row and topic and rules and rules.drops_head):
+    async for topic, row, rules in paced(_dropping_head(estimate, total.arrivals)):
+        if estimate.old.subscription(row.number) is None:
             continue
         request = estimate.questions.request_of(topic, row)
-        amounts = total.arrivals[number], total.arriving_bytes[number]
+        amounts = total.arrivals[row.number], total.arriving_bytes[row.number]
         for name, arriving in zip(losses.LENGTHS, amounts, strict=True):
             if (limit := getattr(rules, name)) is None:
                 continue
@@ -371,27 +342,37 @@ async def _make_room(estimate: Estimate, total: Forecast, *, empties: bool) -> l
     return sorted(changed)
 
 
-async def _add_overflow(estimate: Estimate, total: Forecast) -> None:
-    """Counts the dead letters that exceed their receiver's length limit by themselves. Its leaders
-    count only the messages that it has already."""
-    async for number in paced(sorted(total.last_arrivals)):
-        row = estimate.new.subscription(number)
-        topic = row and estimate.new.topic(row.topic)
-        rules = row and settings_with_policies(estimate.new, row).rules
-        if not (row and topic and rules and rules.drops_head):
-            continue  # It keeps what it has, and `is_endangered` reports the dead letters.
-        count = total.arrivals[number]
+async def _add_overflow(estimate: Estimate, total: Forecast) -> set[int]:
+    """Counts the dead letters that exceed their receiver's length limit by themselves, and returns
+    those receivers. Their leaders count only the messages that they have already."""
+    receivers = set()
+    async for topic, row, rules in paced(_dropping_head(estimate, total.last_arrivals)):
+        count = total.arrivals[row.number]
         setting = "length_max"
         excess = 0 if rules.length_max is None else count - rules.length_max
-        size = total.arriving_bytes[number]
+        size = total.arriving_bytes[row.number]
         if rules.length_bytes_max is not None and size > rules.length_bytes_max:
             setting = "length_bytes_max"
             excess = count
         if excess > 0:
             line = estimate.questions.report_line(topic, row)
-            line.deleted_messages += min(excess, total.last_arrivals[number])
+            line.deleted_messages += min(excess, total.last_arrivals[row.number])
             line.settings[:] = sorted({*line.settings, setting})
             line.is_upper_bound |= setting != "length_max" or topic.partitions > 1
+            receivers.add(row.number)
+    return receivers
+
+
+def _soon_expiring(estimate: Estimate, total: Forecast) -> set[int]:
+    """Returns the receivers in which time limits delete dead letters within an hour."""
+    receivers = set()
+    for row in filter(None, map(estimate.new.subscription, total.arrivals)):
+        queue = QueueVersion(estimate.new, row)
+        passes_on = queue.settings.gives_up_expired and row.number not in total.last_arrivals
+        names = ["idle_expiry_ms"] if passes_on else ["idle_expiry_ms", "message_ttl_ms"]
+        if any(queue.values.get(name, inf) <= LOOK_AHEAD_MS for name in names):
+            receivers.add(row.number)
+    return receivers
 
 
 async def _make_room_in_topics(estimate: Estimate, total: Forecast) -> list[str]:

@@ -18,11 +18,13 @@ as a subscription of a topic, so a topic and its queues are compared together.
 from __future__ import annotations
 
 from collections.abc import Collection
+from functools import cache, partial
 from math import inf
 from typing import NamedTuple
 
 from node.base.work.pace import paced
 from node.messaging.policies import stricter
+from node.messaging.policies.advice import target_warning
 from node.messaging.policies.backlog import TTL
 from node.messaging.policies.change import Change, QueueVersion, TopicVersion
 from node.messaging.policies.losses import exclusive_losses
@@ -39,7 +41,7 @@ from node.store.metadata.policies.earlier_ttls import keeps_expiries
 from node.store.metadata.policies.matching import Matched, Subject
 from node.store.metadata.policies.precedence import DEAD_LETTER_FIELDS
 from node.store.metadata.policies.queues import exclusive_values, strategy_warnings
-from node.store.metadata.policies.subjects import owning_queue, queue_subject
+from node.store.metadata.policies.subjects import owning_queue
 from node.store.metadata.policies.topics import alternates_of
 from node.store.metadata.protection import subscription_protection
 from node.store.metadata.topics.model import Subscription, Topic, namespace_of
@@ -63,38 +65,33 @@ class Estimate:
     """Compares two catalogs for one change, which takes place at `now_ms`.
 
     A topic is hidden from clients while it is being restored, and a change of policies ignores it.
-    With `activates_copies`, the change ends that restore or a mirror, so such topics count.
+    If `new.activates_copies`, the change ends that restore or a mirror, so such topics count.
     """
 
-    def __init__(
-        self,
-        old: TopicCatalog,
-        new: PlannedCatalog,
-        now_ms: int,
-        *,
-        activates_copies: bool = False,
-    ) -> None:
+    def __init__(self, old: TopicCatalog, new: PlannedCatalog, now_ms: int) -> None:
         self.old = old
         self.new = new
-        self._activates_copies = activates_copies
         # This applies the old or the new policies to a row of the catalog.
         self.change = Change(old, new, now_ms)
         self.report = ImpactReport()
-        self.questions = Questions(new, self.report, is_passive=activates_copies)
+        self.questions = Questions(new, self.report)
         # This compares where dead letters go: messages that a queue gives up and sends elsewhere.
         self.route_changes = RouteChanges(old, new, self.report)
+        self._target_warning = cache(partial(target_warning, new))  # Many queues share a route.
         # Dead letters that are on their way to a queue can exceed its new limit too.
         self.senders: list[tuple[Topic, Subscription]] = []  # the queues that send dead letters
         self.shrinking: set[str] = set()  # the topics that get less room, or whose queues do
+        self._added = set[int]()  # the numbers of the topics that have been compared
         self._pause_losses = PauseLosses(self.change, self.report, self.questions)
 
     async def add_topic(self, old_topic: Topic) -> None:
-        """Compares a topic and its queues. It skips those that the change deletes."""
+        """Compares a topic and its queues, once. It skips those that the change deletes."""
         new_topic = self.new.topic(old_topic.number)
-        if new_topic is None:
+        if new_topic is None or old_topic.number in self._added:
             return
-        if old_topic.is_hidden and not self._activates_copies:
+        if old_topic.is_hidden and not self.new.activates_copies:
             return
+        self._added.add(old_topic.number)
         self._compare_topic(*self.change.topic_versions(old_topic, new_topic))
 
         for added in self.new.added_subscriptions(old_topic):
@@ -103,9 +100,7 @@ class Estimate:
 
         # `paced` lets other work run in between, since a topic can have very many queues.
         async for old_row in paced(self.old.queues_of(old_topic.number)):
-            new_row = self.new.subscription(old_row.number)
-            # No policy matches a queue without a subject.
-            if new_row and (new_row != old_row or queue_subject(self.new, new_row)):
+            if new_row := self.new.subscription(old_row.number):
                 old_queue = QueueVersion(self.old, old_row)
                 self._compare_queue(old_topic, old_queue, QueueVersion(self.new, new_row))
 
@@ -257,7 +252,7 @@ class Estimate:
         has_new_route = any(old.get(name) != new.get(name) for name in DEAD_LETTER_FIELDS)
         if has_new_route or stricter.queue_limits(old, new):
             key = new.get("dead_letter_routing_key")
-            self.route_changes.check_exchange(namespace, exchange, key)
+            self.report.warn(self._target_warning(namespace, exchange, key))
 
     def _check_lost_exchange(self, topic: Topic, queue: QueueVersion) -> None:
         """Requires a confirmation if a queue loses its dead-letter exchange unexpectedly.
@@ -265,20 +260,14 @@ class Estimate:
         Policies from earlier releases apply to queues of every type. When such a policy is saved
         again, it can begin to skip the queue, although it still names the exchange.
         """
-        if queue.subject is None:
-            return
-        resource = self.questions.report_line(topic, queue.row)
         old_policy = self.change.old_policies.matching(queue.subject).policy
-        if old_policy is None:
-            return
-        is_from_earlier_release = old_policy.matching == pb.POLICY_MATCHING_UNSPECIFIED
-        if not is_from_earlier_release:
+        if old_policy is None or old_policy.matching != pb.POLICY_MATCHING_UNSPECIFIED:
             return
         for policy in self.change.changed_policies.skipping(queue.subject):
             if policy.name == old_policy.name and policy.settings.HasField("dead_letter_exchange"):
                 self.report.impact.may_delete_data = True
                 self.report.warn("queues that the policy skips lose its dead-letter exchange")
-                resource.settings.append("dead_letter_exchange")
+                self.questions.report_line(topic, queue.row).settings.append("dead_letter_exchange")
 
 
 def _skips_tiering(policies: Matched, values: Values) -> bool:

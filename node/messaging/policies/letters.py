@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field
+from functools import cache, partial
 
 from node.base.rpc.call import Deadline
 from node.base.work.budget import WorkBudget
@@ -24,6 +25,7 @@ from node.messaging.policies.destinations import (
     unevaluated_in_activemq_dlq,
     unevaluated_settings,
 )
+from node.messaging.policies.route_changes import Route, dead_letter_route
 from node.messaging.queues.replicated.directory import QueueDirectory
 from node.messaging.queues.transient.directory import TransientDirectory
 from node.messaging.routing.router import ExchangeRouter, RoutedQueue
@@ -48,7 +50,6 @@ class Forecast:
 
     kept: int = 0  # They reach a queue, or wait for one.
     dropped: int = 0
-    is_endangered: bool = False  # Some reach a queue that may not keep them.
     unevaluated: set[str] = field(default_factory=set)  # of the destinations that they reach
     # These two are by the numbers of the receiving subscriptions that have limits.
     arrivals: Counter[int] = field(default_factory=Counter)
@@ -82,7 +83,7 @@ class PlannedRouting:
         self._queues = QueueDirectory(catalog)
         self._transient = TransientDirectory(catalog)
         self._router = ExchangeRouter(catalog, self._queues, self._transient, work)
-        self._unevaluated: dict[tuple[int, bool, float], set[str]] = {}  # for `_add_topic`
+        self._unevaluated = cache(partial(unevaluated_settings, catalog))
 
     async def route_letter(
         self, namespace: str, exchange: str, keys: tuple[str, ...], record: Record
@@ -144,18 +145,12 @@ class PlannedRouting:
     ) -> None:
         """Sends dead letters of unknown keys and sizes to all of the queue's destinations."""
         catalog = self._catalog
-        settings = settings_with_policies(catalog, source)
-        rules = settings.rules
-        names = self._queues.names_of(source.subscription_id)
-        receivers = _Receivers(backlog_lifetime_ms(catalog, source))
-        if names is None or rules is None or rules.dead_letter_exchange is None:
-            is_stored = bool(settings.dead_letter_topic)
-            await self._add_dead_letter_topic(receivers, settings.dead_letter_topic)
-        else:
-            route = rules.dead_letter_exchange, rules.dead_letter_routing_key
+        route, receivers = await self._route_of(source)
+        is_stored = bool(route.topic)
+        if route.exchange is not None and (names := self._queues.names_of(source.subscription_id)):
             # Without a fixed key, the default exchange can lead to any queue.
             is_stored = self._waits(source) and any(route)
-            for address in TargetFinder(catalog).queues_behind(names[0], *route):
+            for address in TargetFinder(catalog).queues_behind(names[0], route.exchange, route.key):
                 if topic := catalog.topic_by_name(address.topic):
                     await self._add_topic(receivers, topic, is_accepted=False)
                 elif self._transient.get(address.topic):
@@ -179,7 +174,6 @@ class PlannedRouting:
         """Notes dead letters for a queue, and returns whether its limits may remove them."""
         if not removing_settings(self._catalog, row, sender_waits=self._waits(sender)):
             return False
-        forecast.is_endangered = True
         forecast.arrivals[row.number] += count
         forecast.arriving_bytes[row.number] += size
         return True
@@ -191,16 +185,13 @@ class PlannedRouting:
         for one, or None if it is dropped."""
         await pause_if_due()
         catalog = self._catalog
-        settings = settings_with_policies(catalog, source)
-        rules = settings.rules
-        names = self._queues.names_of(source.subscription_id)
-        receivers = _Receivers(backlog_lifetime_ms(catalog, source))
-        if names is None or rules is None or rules.dead_letter_exchange is None:
-            await self._add_dead_letter_topic(receivers, settings.dead_letter_topic)
-            return receivers if settings.dead_letter_topic else None
+        route, receivers = await self._route_of(source)
+        if route.exchange is None or not (names := self._queues.names_of(source.subscription_id)):
+            return receivers if route.topic else None
         namespace, queue = names
-        letter = dead_letter(record, queue, reason, DeathOrigin(), rules.dead_letter_routing_key)
-        plan = RoutePlan(catalog, namespace, rules.dead_letter_exchange, {0: letter})
+        name = settings_with_policies(catalog, source).former_name or queue
+        letter = dead_letter(record, name, reason, DeathOrigin(), route.key)
+        plan = RoutePlan(catalog, namespace, route.exchange, {0: letter})
         await plan.resolve(self)
         reached = [one for one in plan.destinations.values() if one.bits]
         for destination, topic in ((one.queue, one.topic) for one in reached):
@@ -214,19 +205,18 @@ class PlannedRouting:
         # A letter that only filters exclude has a route, and does not wait for another.
         return receivers if reached or (self._waits(source) and not plan.routed) else None
 
-    async def _add_dead_letter_topic(self, receivers: _Receivers, name: str) -> None:
-        if name and (topic := self._catalog.topic_by_name(full_name(name))):
+    async def _route_of(self, source: Subscription) -> tuple[Route, _Receivers]:
+        """Also returns the receivers, if the route is a dead-letter topic."""
+        route = dead_letter_route(settings_with_policies(self._catalog, source))
+        receivers = _Receivers(backlog_lifetime_ms(self._catalog, source))
+        if route.topic and (topic := self._catalog.topic_by_name(full_name(route.topic))):
             await self._add_topic(receivers, topic, is_accepted=False)
+        return route, receivers
 
     async def _add_topic(self, receivers: _Receivers, topic: Topic, *, is_accepted: bool) -> None:
-        key = topic.number, is_accepted, receivers.lifetime_ms
-        if key not in self._unevaluated:
-            await pause_if_due()
-            self._unevaluated[key] = unevaluated_settings(
-                self._catalog, topic, is_accepted=is_accepted, lifetime_ms=receivers.lifetime_ms
-            )
+        await pause_if_due()
         receivers.topics.add(topic.number)
-        receivers.unevaluated |= self._unevaluated[key]
+        receivers.unevaluated |= self._unevaluated(topic, is_accepted, receivers.lifetime_ms)
 
     def _queues_in(self, receivers: _Receivers) -> list[Subscription]:
         """Every queue of a topic sees the one copy in it."""

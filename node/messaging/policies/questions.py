@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from node.messaging.policies.report import ImpactReport
 from node.messaging.queues.replicated.directory import QueueDirectory
-from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.planned import PlannedCatalog
 from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.topics.model import Subscription, Topic
 from node.v1.policies_pb2 import PartitionImpactRequest
@@ -24,12 +24,11 @@ class Question(NamedTuple):
 class Questions:
     """Holds the questions about one change, and gives each a line in the report for its answers."""
 
-    def __init__(self, new: TopicCatalog, report: ImpactReport, *, is_passive: bool) -> None:
+    def __init__(self, new: PlannedCatalog, report: ImpactReport) -> None:
         self.by_id: dict[str, Question] = {}  # by the id of the subscription or topic
         self.subjects: dict[str, tuple[Topic, Subscription | None]] = {}  # of the report's lines
         self._new = new
         self._report = report
-        self._is_passive = is_passive
         self._queue_names = QueueDirectory(new)
 
     def ask(
@@ -39,7 +38,7 @@ class Questions:
         asked = {field.name for field, _ in request.ListFields()} - {"limits"}
         if not (asked or request.limits.ByteSize()):
             return
-        request.is_passive = self._is_passive
+        request.is_passive = self._new.activates_copies
         if subscription is not None:
             # The leader knows only the old settings, so the request carries the new ones.
             settings = settings_with_policies(self._new, subscription)

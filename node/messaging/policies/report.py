@@ -25,6 +25,7 @@ class ImpactReport:
         self.impact = pb.PolicyImpact()
         self.resources: dict[str, pb.ResourceImpact] = {}
         self.endangered: set[str] = set()  # the resources whose dead letters go to a limited queue
+        self.discarded: set[str] = set()  # those of them whose letters it removes within an hour
         self.routes: dict[str, int] = {}  # as in PreviewCallsResponse
         self.untiered: list[str] = []  # the topics that a policy for local retention skips
         self._warnings: dict[str, None] = {}

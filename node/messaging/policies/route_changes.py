@@ -6,16 +6,17 @@ its route can then discard it, although no limit of the source queue changes.
 
 from __future__ import annotations
 
-from functools import cache, partial
+from functools import cache
 from typing import NamedTuple
 from zlib import crc32
 
 from node.delivery.dead_letters.targets import TargetFinder, address_of, subscription_id_of
-from node.messaging.policies.advice import subscriptions_at, target_warning
+from node.messaging.policies.advice import subscriptions_at
 from node.messaging.policies.report import ImpactReport
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.topics.model import Subscription, Topic, namespace_of
+from node.store.metadata.topics.names import full_name
 from node.store.metadata.topics.subscription_settings import QueueSettings
 
 _OWED = (
@@ -47,17 +48,11 @@ class RouteChanges:
         self._old = old
         self._new = new
         self._report = report
-        # Many queues have the same route.
-        self._target_warning = cache(partial(target_warning, new))
-        self._destinations = cache(_destinations)
+        self._destinations = cache(_destinations)  # Many queues have the same route.
 
     def note_new_route(self, key: str, namespace: str, route: Route) -> None:
         """Reports a digest of where the route of a queue or an exchange will lead."""
         self._report.routes[key], _ = self._destinations(self._new, namespace, route)
-
-    def check_exchange(self, namespace: str, exchange: str, routing_key: str | None) -> None:
-        """Warns if the dead letters that are sent to this exchange may be lost."""
-        self._report.warn(self._target_warning(namespace, exchange, routing_key))
 
     def affects_waiting_letters(
         self, namespace: str, old: QueueSettings, new: QueueSettings
@@ -66,7 +61,10 @@ class RouteChanges:
         route = dead_letter_route(old)
         if route != dead_letter_route(new):
             return True  # Even a queue without a target has letters, which its first one receives.
-        if old.drops_dead_letters or not (old.rules and old.rules.dead_letter_exchange is not None):
+        if route.topic:
+            name = full_name(route.topic)
+            return not self._old.topic_by_name(name) and bool(self._new.topic_by_name(name))
+        if old.drops_dead_letters or route.exchange is None:
             return False
         if new.drops_dead_letters:
             return True

@@ -158,21 +158,16 @@ class PolicyService:
         """Stores the successors before `former` changes, so a failure between expires nothing."""
 
         def put(successor: pb.Policy, request_id: int) -> PutObject | None:
-            changed = self._with_inherited_history(successor, former)
-            return None if changed is None else self._put(changed, request_id)
+            # Another request may have changed either policy.
+            changed = self._stored(successor)
+            ending = self._stored(former)
+            if changed is None or ending is None or not keeps_history(changed):
+                return None
+            inherit(changed, ending, self.wall_ms())
+            return self._put(changed, request_id)
 
         for successor in successors:
             await self.objects.write(partial(put, successor), deadline)
-
-    def _with_inherited_history(self, successor: pb.Policy, former: pb.Policy) -> pb.Policy | None:
-        """Returns the successor with the history of `former`, or None if it needs none. It reads
-        both policies again, since another request may have changed them."""
-        changed = self._stored(successor)
-        ending = self._stored(former)
-        if changed is None or ending is None or not keeps_history(changed):
-            return None
-        inherit(changed, ending, self.wall_ms())
-        return changed
 
     def _stored(self, policy: pb.Policy) -> pb.Policy | None:
         row = self._row_of(policy)

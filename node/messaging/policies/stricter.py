@@ -24,7 +24,7 @@ from node.v1.policies_pb2 import PartitionImpactRequest
 from quorumq.v1 import policies_pb2 as pb
 
 Values = dict[str, Any]  # settings by their names in PolicySettings
-_LOOK_AHEAD_MS = 3_600_000
+LOOK_AHEAD_MS = 3_600_000
 
 
 def plain_values(settings: Settings) -> Values:
@@ -133,9 +133,9 @@ def look_ahead(request: PartitionImpactRequest, *, with_letters: bool) -> None:
     """
     limits = request.limits
     if limits.retention_ms:
-        limits.retention_ms = max(1, limits.retention_ms - _LOOK_AHEAD_MS)  # 0 means no limit.
+        limits.retention_ms = max(1, limits.retention_ms - LOOK_AHEAD_MS)  # 0 means no limit.
     if limits.HasField(TTL) and (with_letters or not request.keeps_expired):
-        limits.message_ttl_ms = max(0, limits.message_ttl_ms - _LOOK_AHEAD_MS)
+        limits.message_ttl_ms = max(0, limits.message_ttl_ms - LOOK_AHEAD_MS)
         for period in request.earlier_ttls:
             if period.HasField("message_ttl_ms"):
-                period.message_ttl_ms = max(0, period.message_ttl_ms - _LOOK_AHEAD_MS)
+                period.message_ttl_ms = max(0, period.message_ttl_ms - LOOK_AHEAD_MS)

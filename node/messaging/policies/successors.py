@@ -8,16 +8,16 @@ from __future__ import annotations
 
 from node.base.rpc.call import Deadline
 from node.base.work.pace import paced
-from node.messaging.policies.topic_scans import dedicated_topics, shared_topics
+from node.messaging.policies.topic_scans import all_topics
+from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.policies.earlier_ttls import keeps_history
 from node.store.metadata.policies.matching import PolicySet
 from node.store.metadata.policies.subjects import queue_subject
-from node.store.metadata.topics.tables import TopicTables
 from quorumq.v1.policies_pb2 import Policy
 
 
 async def ttl_successors(
-    catalog: TopicTables, former: Policy, after: PolicySet, deadline: Deadline
+    catalog: TopicCatalog, former: Policy, after: PolicySet, deadline: Deadline
 ) -> list[Policy]:
     """Returns the other policies with a TTL history that apply to a queue which `former` matched.
 
@@ -35,14 +35,13 @@ async def ttl_successors(
         return []
     only_former = PolicySet([former])
     names = set()
-    for scan in (dedicated_topics, shared_topics):
-        async for topic in scan(catalog, former.namespace):
-            if not deadline.left_s():
-                return list(candidates.values())
-            async for row in paced(catalog.queues_of(topic.number)):
-                subject = queue_subject(catalog, row)
-                # A match is a pair of the ordinary policy and the operator policy.
-                successor = after.matching(subject)[former.is_operator]
-                if successor is not None and any(only_former.matching(subject)):
-                    names.add(successor.name)
+    async for topic in all_topics(catalog, former.namespace):
+        if not deadline.left_s():
+            return list(candidates.values())
+        async for row in paced(catalog.queues_of(topic.number)):
+            subject = queue_subject(catalog, row)
+            # A match is a pair of the ordinary policy and the operator policy.
+            successor = after.matching(subject)[former.is_operator]
+            if successor is not None and any(only_former.matching(subject)):
+                names.add(successor.name)
     return [policy for policy in candidates.values() if policy.name in names]

@@ -35,7 +35,7 @@ class PlannedCatalog(TopicCatalog):
         self.binding_indexes = {}
         self.planned_topics: dict[int, Topic | None] = {}
         self.planned_subscriptions: dict[int, Subscription | None] = {}
-        self._activates_copies = activates_copies
+        self.activates_copies = activates_copies
         self._new_numbers = count(_FIRST_NUMBER)
         self._new_topics: dict[str, Topic] = {}
         self._new_subscriptions: dict[int, dict[str, Subscription]] = {}  # by topic and name
@@ -44,6 +44,8 @@ class PlannedCatalog(TopicCatalog):
         self._planned_exchanges: dict[tuple[str, str], StoredExchange | None] = {}
         self.new_ids: set[str] = set()  # of the topics and subscriptions that were added
         self._planned_bindings: dict[tuple[str, str], dict[int, StoredBinding]] = {}
+        # New bindings, and the exchanges whose alternates may receive more messages.
+        self.changed_routes: set[StoredBinding | StoredExchange] = set()
 
     # --- planning --------------------------------------------------------------------------------
 
@@ -56,7 +58,9 @@ class PlannedCatalog(TopicCatalog):
                 self.planned_subscriptions[row.number] = row
             case StoredExchange():
                 self._planned_exchanges[row.namespace, row.name] = row
+                self.changed_routes.add(row)
             case StoredBinding():
+                self.changed_routes.add(row)
                 number = next(self._new_numbers)
                 self._bindings_beside(row)[number] = replace(row, number=number)
 
@@ -73,6 +77,8 @@ class PlannedCatalog(TopicCatalog):
             case StoredBinding():
                 if self._bindings_beside(row).pop(row.number, None) is None:
                     return
+                if source := self.exchange(row.namespace, row.source):
+                    self.changed_routes.add(source)
         for dependent in self._dependents(row):
             self.drop(dependent)
 
@@ -101,7 +107,14 @@ class PlannedCatalog(TopicCatalog):
         self.put(topic)
         return topic
 
-    def add_subscription(self, topic: Topic, name: str, kind: SubscriptionKind) -> Subscription:
+    def add_subscription(
+        self,
+        topic: Topic,
+        name: str,
+        kind: SubscriptionKind,
+        settings: bytes = b"",
+        start: bytes = b"",
+    ) -> Subscription:
         number = next(self._new_numbers)
         row = Subscription(
             number=number,
@@ -109,9 +122,9 @@ class PlannedCatalog(TopicCatalog):
             topic=topic.number,
             name=name,
             kind=kind,
-            settings=b"",
+            settings=settings,
             settings_version=1,
-            start=b"",
+            start=start,
             created_at_ms=0,
         )
         self._new_subscriptions.setdefault(topic.number, {})[name] = row
@@ -148,9 +161,12 @@ class PlannedCatalog(TopicCatalog):
         added = self._new_subscriptions.get(topic.number, {}).values()
         return list(filter(None, (self.subscription(row.number) for row in added)))
 
+    def added_topics(self) -> list[Topic]:
+        return list(self._new_topics.values())
+
     @property
-    def changes_routes(self) -> bool:
-        return bool(self._planned_exchanges or self._planned_bindings)
+    def has_rows(self) -> bool:
+        return bool(self.planned_topics or self.planned_subscriptions or self.changed_routes)
 
     def _bindings_beside(self, row: StoredBinding) -> dict[int, StoredBinding]:
         """Returns the plan's own copy of the bindings that have the same source."""
@@ -169,10 +185,10 @@ class PlannedCatalog(TopicCatalog):
 
     @property
     def is_standby(self) -> bool:
-        return not self._activates_copies and super().is_standby
+        return not self.activates_copies and super().is_standby
 
     def is_hidden(self, number: int) -> bool:
-        return not self._activates_copies and super().is_hidden(number)
+        return not self.activates_copies and super().is_hidden(number)
 
     def topic(self, number: int) -> Topic | None:
         if number in self.planned_topics:
@@ -185,7 +201,7 @@ class PlannedCatalog(TopicCatalog):
 
     def topic_by_name(self, name: str) -> Topic | None:
         topic = self._new_topics.get(name) or super().topic_by_name(name)
-        if topic is None and self._activates_copies:
+        if topic is None and self.activates_copies:
             topic = self.hidden_topic(name)
         return topic and self.topic(topic.number)
 

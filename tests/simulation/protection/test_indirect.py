@@ -8,35 +8,16 @@ from quorumq import methods
 from quorumq.errors import FailedPrecondition
 from quorumq.v1.queues_pb2 import DeclareQueueRequest, QueueConfig
 from tests.conformance.delivery_backends import with_client
-from tests.simulation.protection.harness import protect, refused
-
-ANYWAY = {"allow_data_loss": True}
-TO_REVIEW = {"dead_letter_exchange": "", "dead_letter_routing_key": "review"}
-TO_EXCHANGE = QueueConfig(dead_letter_exchange="failed", dead_letter_routing_key="key")
-
-
-async def filled(client, name, count, **settings):
-    await client.routing.declare_queue(name, prefers_shared=True, **settings)
-    for _ in range(count):
-        await client.send(name, name.encode())
-
-
-async def give_up(client, name, count):
-    deliveries = await client.pull(name, "queue", count)
-    assert len(deliveries) == count
-    await client.settle([one.receipt for one in deliveries], "dead_letter")
-    await asyncio.sleep(1)
-
-
-async def protected_review(client):
-    """Declares a protected queue that has room for two more messages."""
-    await filled(client, "review", 4, length_max=6)
-    await protect(client, name="review")
-
-
-async def bodies(client, name):
-    await asyncio.sleep(5)
-    return [one.record.value async for one in client.admin.browse_records(name, "queue")]
+from tests.simulation.protection.harness import (
+    ANYWAY,
+    TO_EXCHANGE,
+    TO_REVIEW,
+    bodies,
+    filled,
+    give_up,
+    protected_review,
+    refused,
+)
 
 
 async def through_another_queue(client):

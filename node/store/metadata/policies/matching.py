@@ -132,6 +132,8 @@ class PolicySet:
 
     def without(self, others: PolicySet) -> PolicySet:
         """Returns the policies that are missing from the other set, or differ there."""
+        if others is self:  # Every declaration compares the policies with themselves.
+            return PolicySet(())
         by_key = {policy_key(policy): policy for policy in others.policies}
         return PolicySet(one for one in self.policies if by_key.get(policy_key(one)) != one)
 
