@@ -124,7 +124,7 @@ def test_confirmations(monkeypatch, discard, is_delayed, is_terminal, question):
     asked = []
     monkeypatch.setattr("sys.stdin.isatty", lambda: is_terminal)
     monkeypatch.setattr(click, "confirm", lambda text, **_: asked.append(text))
-    monkeypatch.setattr(impacts, "run", lambda _work: PolicyImpact())
+    monkeypatch.setattr(impacts, "run", lambda _work: [PolicyImpact()])
     request = RedriveRequest(discard=discard)
     dlq._confirm_move(request, "work", is_delayed=is_delayed, is_divided=False, yes=False)
     assert asked == ([question] if question else [])
