@@ -140,4 +140,5 @@ SCATTERED_REMOVALS: Final = 31  # Any number of records can leave from the middl
 REFUSED_TRANSFERS: Final = 31  # A partition without disk space can refuse a redrive's records.
 SINGLE_EXPIRIES: Final = 31  # Retention can remove a single record that is unsettled or the last.
 UNDO_LOGS: Final = 31  # A forced promotion can undo recent acknowledgements.
+DELETED_LETTERS: Final = 31  # DeleteRecords also removes the dead letters that wait for a target.
 REMNANTS: Final = 31  # A deletion can leave a queue's dead letters behind under another name.

@@ -8,8 +8,11 @@ from __future__ import annotations
 import heapq
 from functools import partial
 
+from cluster import features
 from cluster.api import Cluster, Group
+from node.base.background.timing import QUICK_RETRY_S, poll_until
 from node.base.records.batches import cut
+from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.work.pace import pause_if_due
 from node.log.read.held_back import await_transactions, removal_blocked
@@ -27,6 +30,7 @@ from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import records_pb2
 
 _EVER_MS = 2**63  # It follows every log time, so all producers count as idle by then.
+_MOVE_WAIT_S = 2.0  # A deletion of records lets the dead letters that are on their way arrive.
 
 
 class PartitionViews:
@@ -153,6 +157,11 @@ class PartitionViews:
         await local.group.read_index()  # A new leader may not have applied all records yet.
         if not await await_transactions(store, lambda: store.machine.stable_offset < end):
             raise removal_blocked(store.machine)
+        if any(queue.dead_letters for queue in store.machine.queues):
+            await self._router.offer_machine_version(local, features.DELETED_LETTERS)
+        await poll_until(
+            lambda: not _moves_letters(store.machine, end), QUICK_RETRY_S, Deadline(_MOVE_WAIT_S)
+        )
         trim = Trim(store.stamp(), end, is_purge=True)
         trimmed = await propose(local, trim)
         assert isinstance(trimmed, Trimmed), f"{trimmed!r} to a Trim"
@@ -232,3 +241,12 @@ def _last_append_time_ms(store: PartitionStore) -> int:
     """Returns 0 if there is no record."""
     last = store.machine.last_stored_before(store.machine.visible_end)
     return 0 if last is None else store.appended_at_ms(last) or 0
+
+
+def _moves_letters(machine: PartitionMachine, end: int) -> bool:
+    """Returns whether a record below `end` is being redriven, or sent as a dead letter."""
+    return machine.redrives.needs(0, end) or any(
+        row.base_offset < end
+        for queue in machine.queues
+        for _, row in queue.dead_letters.rows_from(queue.dead_letters.waiting_below)
+    )

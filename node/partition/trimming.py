@@ -21,12 +21,16 @@ from node.partition.offset_bits import SettledOffsets, ranges_of
 from node.partition.partition import Partition
 from node.partition.queues import dead_letter_steps, withdrawals
 from node.partition.queues.queue import Queue
+from node.partition.queues.rows import range_selector
 
 
 def trim(machine: Partition, command: c.Trim, cause: Cause | None = None) -> c.Outcome:
     """Removes the command's holes and then the records below its first offset, and counts what each
-    subscription loses. It keeps pending dead letters, even those given up after the proposal. Only
-    a deletion that a client has requested removes kept letters."""
+    subscription loses. Only a deletion that a client has requested removes kept letters, and only
+    DeleteRecords removes pending ones. Redis's routine trims, which pass a `cause`, spare those."""
+    spares_kept = not command.is_purge or is_mirrors_own(command)
+    if not spares_kept and cause is None and machine.machine_version >= features.DELETED_LETTERS:
+        _delete_letters(machine, command)
     records_before = machine.count_records()
     former_first = machine.first_offset
     end = max([command.first_offset, *(hole.next_offset for hole in command.holes)])
@@ -35,7 +39,6 @@ def trim(machine: Partition, command: c.Trim, cause: Cause | None = None) -> c.O
     counts_drops = machine.machine_version >= features.DROP_COUNTS
     is_counted = counts_drops and cause is Cause.RETENTION and not command.is_purge
     pending_before = _pending_records(machine) if is_counted else []
-    spares_kept = not command.is_purge or is_mirrors_own(command)
     dead_letter_offsets = machine.queues.dead_letter_offsets(
         machine.machine_version, with_kept=spares_kept
     )
@@ -74,6 +77,17 @@ def trim(machine: Partition, command: c.Trim, cause: Cause | None = None) -> c.O
             dead_letter_steps.remove_kept_within(queue, prefix + holes, cause, machine.wall_time_ms)
     trimmed = c.Trimmed(first_offset, tuple(added_holes), records_before - machine.count_records())
     return trimmed, (trimmed,)
+
+
+def _delete_letters(machine: Partition, command: c.Trim) -> None:
+    """Precedes the trim of DeleteRecords, which the letters that wait for a target would stop."""
+    end = machine.redrives.needed_from(min(command.first_offset, machine.stable_offset))
+    select = range_selector([(0, end)])
+    for queue in machine.queues:
+        if queue.dead_letters:
+            dead_letter_steps.remove_letters(
+                queue, select, Cause.PURGE, machine.wall_time_ms, includes_pending=True
+            )
 
 
 def _remove_prefix(machine: Partition, first_offset: int) -> None:

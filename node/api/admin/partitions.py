@@ -152,6 +152,11 @@ class AdminPartitions:
                 raise RequestRefused("OUTCOME_UNKNOWN", text, retriable=True) from answer
             response.earliest.extend(answer.earliest)
             response.deleted_records += answer.deleted_records
+            if (earliest := answer.earliest[0].offset) < cutoff.offset:
+                response.warnings.append(
+                    f"partition {cutoff.partition} keeps its records from offset {earliest} on,"
+                    " because that one is being moved to another queue or topic"
+                )
         return response
 
     # --- producers -------------------------------------------------------------------------------

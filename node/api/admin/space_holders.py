@@ -35,7 +35,7 @@ def holders(
 def obstacles(
     topic: pb.TopicStatistics, subscriptions: Sequence[pb.SubscriptionStatistics]
 ) -> Iterator[str]:
-    """Yields what neither retention nor a purge can get past."""
+    """Yields what neither retention nor the purge of a queue can get past."""
     name = readable(topic.name)
     transaction = topic.blocking_transaction
     if transaction.age_ms >= _TRANSACTION_MS_MIN:
@@ -47,8 +47,8 @@ def obstacles(
     for one in subscriptions:
         if one.dead_letter_wait_reason:
             yield (
-                f"{name} keeps its records from the first waiting dead letter of"
-                f" {_label(one)} on; `{_purge_command(one)} --dead-letters` discards those"
+                f"{name} keeps the records of the waiting dead letters of"
+                f" {_label(one)}; `{_purge_command(one)} --dead-letters` discards those"
             )
 
 

@@ -419,6 +419,10 @@ def purge(name: str, partition: int | None, before: int | None, yes: bool) -> No
     if output.form == "table":
         print(f"{deleted.deleted_records:,} records deleted")
     output.items(shown, (("partition", "partition"), ("earliest", "earliest_offset")))
+    offsets = zip(deleted.earliest, request.before, strict=True)
+    if any(reached.offset < wanted.offset for reached, wanted in offsets):
+        reason = deleted.warnings[0] if deleted.warnings else "a dead letter keeps some records"
+        raise failures.CommandFailed("OPERATION_CONFLICT", reason)
 
 
 def _topic_dict(topic: pb.TopicInfo) -> dict[str, Any]:

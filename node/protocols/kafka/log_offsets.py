@@ -156,7 +156,7 @@ class KafkaLogOffsets(KafkaModule):
             response = await self._api.admin.delete_records(request, call.context)
             if response.earliest[0].offset >= offset:
                 return row(low_watermark=response.earliest[0].offset, error_code=KafkaCode.NONE)
-            # A pending dead letter has kept some records. Kafka's tools would report a partial
+            # An unfinished redrive has kept some records. Kafka's tools would report a partial
             # deletion as complete, so this is an error.
             code = call.fail(KafkaCode.POLICY_VIOLATION)
         except RequestRefused as refused:

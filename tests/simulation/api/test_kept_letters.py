@@ -216,7 +216,7 @@ async def test_kept_letters_hold_only_their_own_batches_until_they_are_purged(cl
     await queue.api.queues.purge_queue(pb.PurgeQueueRequest(name="q"), ANYONE)
     await asyncio.sleep(120)
     machine, state = state_of(queue)
-    assert (machine.count_records(), state.settled.floor) == (2, 21)  # The last record stays.
+    assert (machine.count_records(), state.settled.floor) == (1, 21)
     request = admin.CancelRecordsRequest(topic="q", subscription="queue", waiting_dead_letters=True)
     assert (await queue.api.admin.cancel_records(request, ANYONE)).discarded_dead_letters == 1
     assert await outcomes(queue, after_s=120) == dict(dropped=1)

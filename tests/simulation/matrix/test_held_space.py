@@ -140,8 +140,9 @@ async def test_an_open_transaction(operator, *, capsys):
         await job.abort()
 
 
+@pytest.mark.parametrize("purges_topic", [False, True])
 @with_operator
-async def test_a_waiting_dead_letter(operator, *, capsys):
+async def test_a_waiting_dead_letter(operator, *, purges_topic, capsys):
     client = operator.client
     await client.routing.declare_queue("dead")
     await client.routing.declare_queue(
@@ -153,10 +154,12 @@ async def test_a_waiting_dead_letter(operator, *, capsys):
     await channel.call(m.BasicGet(queue="jobs"))
     channel.send(m.BasicReject(delivery_tag=1, requeue=False))
     await asyncio.sleep(2)
-    for purge in "queue purge jobs", "topic purge jobs":
-        await operator.run(purge)
-        assert "--dead-letters" in capsys.readouterr().err
-    await operator.follow("subscription purge [^`]* --dead-letters")
+    await operator.run("queue purge jobs")
+    assert "--dead-letters" in capsys.readouterr().err
+    if purges_topic:
+        await operator.run("topic purge jobs")
+    else:
+        await operator.follow("subscription purge [^`]* --dead-letters")
     await until_stored(operator.cluster, "jobs", 0)
 
 

@@ -22,6 +22,7 @@ from tests.simulation.removals.scenes import (
     Scene,
     Stream,
     Topic,
+    UnroutedQueue,
     WaitingTopic,
 )
 from tests.simulation.removals.table import Protection, Refused, Row, Table
@@ -183,7 +184,7 @@ KAFKA = Table(
     _requests_and_configs,
     [
         Row("DeleteTopics", _delete_topic, t.everything, on=(Topic, Queue)),
-        Row("DeleteRecords", _delete_records, _first_three, on=(Topic, Queue)),
+        Row("DeleteRecords", _delete_records, _first_three, on=(UnroutedQueue, Topic, Queue)),
         Row("CreateTopics", _create_again, on=(Topic, Queue), error="TOPIC_ALREADY_EXISTS"),
         Row("CreatePartitions", _add_partition, on=(Topic,), needs_space=True),
         Row("Produce", _produce, needs_space=True),

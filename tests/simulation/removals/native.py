@@ -10,7 +10,14 @@ from tests.simulation.matrix import receivers
 from tests.simulation.removals import scenes
 from tests.simulation.removals import table as t
 from tests.simulation.removals.rpcs import confirm, http, over_grpc, over_http
-from tests.simulation.removals.scenes import FullQueue, Queue, Stream, Subscription, Topic
+from tests.simulation.removals.scenes import (
+    FullQueue,
+    Queue,
+    Stream,
+    Subscription,
+    Topic,
+    UnroutedQueue,
+)
 from tests.simulation.removals.table import Protection, Refused, Row, Table
 
 _QUERIES = ("Get", "List", "Describe", "Browse", "Summarize", "Trace", "Preview", "WhoAmI", "Read")
@@ -49,8 +56,8 @@ def _removals(send):
     row = partial(_removal, send)
     first_three = partial(t.only, 0, 1, 2)
 
-    def cut(scene):
-        return {"topic": scene.topic, "before": [{"partition": 0, "offset": 3}]}
+    def cut(scene, offset=3):
+        return {"topic": scene.topic, "before": [{"partition": 0, "offset": offset}]}
 
     purge = partial(row, "Purge", removes=t.backlog, count="purged_records")
     return [
@@ -60,6 +67,8 @@ def _removals(send):
         row("PurgeQueue", _named, t.backlog, count="purged_messages"),
         row("DeleteTopic", _named, t.everything, on=(Queue, Topic)),
         row("DeleteRecords", cut, first_three(), count="deleted_records", on=(Queue, Topic)),
+        row("DeleteRecords", cut, first_three(), count="deleted_records", on=(UnroutedQueue,)),
+        row("DeleteRecords", partial(cut, offset=1), t.only(0), note="one", on=(UnroutedQueue,)),
         row("DeleteSubscription", _subscription_named, t.everything, on=(*_QUEUES, Stream)),
         purge(_addressed(), on=(*_QUEUES, Stream)),
         purge(_addressed(keep_sessions=True), note="keep_sessions"),

@@ -6,7 +6,7 @@ from node.protocols.redis.server import COMMANDS
 from tests.simulation.matrix import receivers
 from tests.simulation.redis.harness import ErrorReply, WireClient
 from tests.simulation.removals import table as t
-from tests.simulation.removals.scenes import Queue, Subscription, Topic, WaitingTopic
+from tests.simulation.removals.scenes import Queue, Subscription, Topic, UnroutedQueue, WaitingTopic
 from tests.simulation.removals.table import Protection, Row, Table
 
 
@@ -101,6 +101,7 @@ REDIS = Table(
         _row("PEXPIREAT KEY SOON_MS", t.everything),
         _row("PERSIST KEY"),
         _row("XTRIM KEY MAXLEN 5", _first_three, how=_count, on=_ALL_KINDS),
+        _row("XTRIM KEY MAXLEN 0", t.backlog, how=_count, on=(UnroutedQueue,)),
         _row("XTRIM KEY MINID @3", _first_three, how=_count),
         _row("XTRIM KEY MAXLEN 0 ACKED", how=_count, **_always),
         _row("XDEL KEY @1 @3 @4", t.only(1, 3, 4), how=_count, on=_ALL_KINDS),

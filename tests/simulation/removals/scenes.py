@@ -198,6 +198,13 @@ class Queue(Scene):
         await ask(self.clients.cluster, 1, methods.DECLARE_QUEUE, request)
 
 
+class UnroutedQueue(Queue):
+    """Has a dead-letter exchange that does not exist, for which its kept letters wait."""
+
+    async def create(self):
+        await self._declare(policy={"dead_letter_exchange": "missing"})
+
+
 class FullQueue(Queue):
     """Drops its oldest message if another one arrives."""
 
