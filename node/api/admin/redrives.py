@@ -224,7 +224,11 @@ def _refuse_ambiguous_destination(
     namespace, _, _ = source.name.partition("/")
     neighbour = f"{namespace}/{name}"
     if namespace != "default" and catalog.topic_by_name(neighbour) and call.may_list(neighbour):
-        text = f"is ambiguous: write {neighbour} or default/{name}"
+        literal = full_name(name)
+        if catalog.topic_by_name(literal) and call.may_list(literal):
+            text = f"is ambiguous: write {neighbour} or {literal}"
+        else:
+            text = f"needs its namespace: write {neighbour}"
         raise bad_request("destination_topic", text)
 
 

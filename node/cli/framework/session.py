@@ -13,6 +13,7 @@ from typing import Any
 import click
 import uvloop
 
+from node.base.rpc.readable_names import readable
 from node.cli.framework import failures, signals
 from node.cli.framework.global_options import GlobalOptions
 from node.cli.framework.output import Output, shown_name
@@ -119,7 +120,9 @@ def failed(error: QuorumqError, *, changes: bool) -> failures.CommandFailed:
     """Converts an error of the client library to a command's failure, with its exit code."""
     # The message usually includes the first violation already.
     violations = "; ".join(
-        f"{name}: {problem}" for name, problem in error.violations if problem not in error.message
+        f"{name}: {problem}"
+        for name, problem in error.violations
+        if readable(problem) not in readable(error.message)
     )
     message = f"{error.message} ({violations})" if violations else error.message
     for path, _ in error.violations:

@@ -24,7 +24,7 @@ from node.cli.nodes.disk_space import warn_of_holders
 from node.cli.resources.subscriptions import queue_or_subscription_arguments
 from quorumq import Client
 from quorumq.v1 import admin_pb2 as pb
-from quorumq.v1.messaging_pb2 import SETTLEMENT_OUTCOME_NOT_FOUND
+from quorumq.v1.messaging_pb2 import SETTLEMENT_OUTCOME_NOT_FOUND, SETTLEMENT_OUTCOME_SETTLED
 
 _STATES = {
     "waiting": pb.RECORD_STATE_WAITING,
@@ -180,7 +180,11 @@ def cancel(
         if positions or dedup_ids:
             raise click.UsageError("--filter cannot be combined with positions or --dedup-id")
         matches = cancel_matches(topic, subscription, search, dry_run=dry_run, yes=yes)
-        current_output().messages(matches, _CANCEL_COLUMNS[:2] if dry_run else _CANCEL_COLUMNS)
+        output = current_output()
+        output.messages(matches, _CANCEL_COLUMNS[:2] if dry_run else _CANCEL_COLUMNS)
+        if output.form == "table" and not dry_run:
+            count = sum(one.outcome == SETTLEMENT_OUTCOME_SETTLED for one in matches)
+            print(f"{count:,} of {len(matches):,} matching records cancelled")
         return failures.OK if matches else failures.NOT_FOUND
     if dry_run:
         raise click.UsageError("--dry-run needs --filter")

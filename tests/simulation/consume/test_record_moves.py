@@ -155,6 +155,9 @@ async def test_a_destination_that_fits_the_namespace_of_the_source_is_refused(cl
     jobs = {"topic": "prod/jobs", "subscription": "queue"}
     with pytest.raises(InvalidRequest, match="write prod/slow or default/slow"):
         await moved(client, **jobs, to=("slow", "queue"))
+    await client.routing.declare_queue("only", namespace="prod")
+    with pytest.raises(InvalidRequest, match="needs its namespace: write prod/only"):
+        await moved(client, **jobs, to=("only", "queue"))
     for destination in ("prod/slow", "queue"), ("default/slow", "queue"), ITSELF:
         await client.send("prod/jobs", b"job")
         await moved(client, **jobs, to=destination)
