@@ -332,9 +332,10 @@ def protect(name: str, namespace: str) -> None:
 @command.command("unprotect")
 @click.argument("name", shell_complete=complete_queue)
 @namespace_option
-def unprotect(name: str, namespace: str) -> None:
-    """Lift the protection of a queue's topic. The audit log and the event log record this."""
-    set_protection(_topic_of(name, namespace), is_protected=False)
+@yes_option
+def unprotect(name: str, namespace: str, yes: bool) -> None:
+    """Lift the protection of a queue's topic. It asks first if the queue would then expire."""
+    set_protection(_topic_of(name, namespace), is_protected=False, yes=yes)
 
 
 def _topic_of(name: str, namespace: str) -> str:

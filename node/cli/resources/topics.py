@@ -330,14 +330,18 @@ def protect(name: str) -> None:
 
 @command.command("unprotect")
 @click.argument("name", shell_complete=complete_topic)
-def unprotect(name: str) -> None:
-    """Lift a topic's own protection. The audit log and the event log record this."""
-    set_protection(name, is_protected=False)
+@yes_option
+def unprotect(name: str, yes: bool) -> None:
+    """Lift a topic's own protection. It asks first if a queue or a Redis key would then expire."""
+    set_protection(name, is_protected=False, yes=yes)
 
 
-def set_protection(topic: str, *, is_protected: bool) -> None:
+def set_protection(topic: str, *, is_protected: bool, yes: bool = False) -> None:
     """Changes a topic's own setting. Fails if a policy keeps the protection from being lifted."""
     request = pb.AlterTopicRequest(name=topic, config=pb.TopicConfig(protected=is_protected))
+    if not is_protected:
+        permit = confirm_alteration(yes, partial(alteration_impact, topic=request))
+        request.MergeFrom(pb.AlterTopicRequest(**permit))
 
     async def work(client: Client) -> pb.TopicInfo:
         await client.admin._call(methods.ALTER_TOPIC, request)

@@ -97,11 +97,10 @@ class ArrivalEstimator:
             topic = None if row is None else catalog.topic(row.topic)
             if row is None or topic is None:
                 continue
-            expiry = QueueVersion(catalog, row).values_with_sources.get("idle_expiry_ms")
+            expiry_ms = QueueVersion(catalog, row).values.get("idle_expiry_ms", 0)
             rules = queue_settings(row.settings).rules
-            if expiry or (rules and rules.auto_delete):
-                request = PartitionImpactRequest(subscription_id=row.subscription_id)
-                request.limits.idle_expiry_ms = expiry.value if expiry else 0
+            if expiry_ms or (rules and rules.auto_delete):
+                request = PartitionImpactRequest(limits={"idle_expiry_ms": expiry_ms})
                 estimate.questions.ask(topic, row, request)
         return await self._concluded(estimate, deadline)
 

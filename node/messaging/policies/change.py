@@ -13,6 +13,7 @@ from node.store.metadata.policies.precedence import Settings
 from node.store.metadata.policies.queues import settings_with_policies, subscription_values
 from node.store.metadata.policies.subjects import queue_subject, topic_subject
 from node.store.metadata.policies.topics import settings_under, topic_values
+from node.store.metadata.protection import subscription_protection
 from node.store.metadata.topics.model import Subscription, Topic
 from node.store.metadata.topics.topic_settings import TopicSettings
 from quorumq.v1.policies_pb2 import Policy
@@ -52,7 +53,11 @@ class QueueVersion:
 
     @cached_property
     def values(self) -> Values:
-        return plain_values(self.values_with_sources)
+        """Leaves out the idle expiry while a protection suspends it."""
+        values = plain_values(self.values_with_sources)
+        if "idle_expiry_ms" in values and subscription_protection(self._catalog, self.row):
+            del values["idle_expiry_ms"]
+        return values
 
 
 class Change:

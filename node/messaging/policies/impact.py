@@ -80,6 +80,7 @@ class ImpactEstimator:
     async def estimate(self, planned: PlannedChange, deadline: Deadline) -> ImpactReport:
         """Examines the topics and queues that the plan alters, and all others in its namespaces."""
         estimate = Estimate(self._catalog, planned.catalog, planned.now_ms)
+        estimate.counts_lifting = True
         async for topic in paced(planned.catalog.altered_topics()):
             await estimate.add_topic(topic)
             _ask_for_stranded_keys(estimate, topic)
@@ -251,6 +252,9 @@ class ImpactEstimator:
         if lost > forecast.dropped:
             answer.is_upper_bound = True
             estimate.report.warn(_uncertain_letters_warning(forecast))
+        is_safe = not (answer.deleted_messages or forecast.arrivals)
+        if request.is_passive and is_safe and answer.settings == ["dead_letter_exchange"]:
+            return PartitionImpact(), forecast  # A copy's earlier letters merely wait or move on.
         answer.ClearField("letters")
         return deepcopy(answer), forecast  # Only a copy frees the memory of a cleared field.
 

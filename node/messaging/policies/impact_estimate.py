@@ -38,15 +38,16 @@ from node.store.metadata.first_subscription import awaits_first_subscription
 from node.store.metadata.planned import PlannedCatalog
 from node.store.metadata.policies import exemptions
 from node.store.metadata.policies.earlier_ttls import keeps_expiries
-from node.store.metadata.policies.matching import Matched, Subject
+from node.store.metadata.policies.matching import Subject
 from node.store.metadata.policies.precedence import DEAD_LETTER_FIELDS
 from node.store.metadata.policies.queues import exclusive_values, strategy_warnings
 from node.store.metadata.policies.subjects import owning_queue
 from node.store.metadata.policies.topics import alternates_of
-from node.store.metadata.protection import subscription_protection
+from node.store.metadata.protection import records_protection
 from node.store.metadata.topics.model import Subscription, Topic, namespace_of
 from node.store.metadata.topics.subscription_settings import idle_expiry_ms, queue_settings
 from node.store.metadata.topics.topic_settings import TIERING_FIELDS, asks_for_tiering, settings_of
+from node.v1.definitions_pb2 import StoredRedisKey
 from node.v1.policies_pb2 import PartitionImpactRequest
 from quorumq.v1 import policies_pb2 as pb
 from quorumq.v1.messaging_pb2 import StartPosition
@@ -82,6 +83,7 @@ class Estimate:
         self.senders: list[tuple[Topic, Subscription]] = []  # the queues that send dead letters
         self.shrinking: set[str] = set()  # the topics that get less room, or whose queues do
         self._added = set[int]()  # the numbers of the topics that have been compared
+        self.counts_lifting = False  # The expiries that a lifted protection releases count as new.
         self._pause_losses = PauseLosses(self.change, self.report, self.questions)
 
     async def add_topic(self, old_topic: Topic) -> None:
@@ -106,16 +108,21 @@ class Estimate:
 
     def _compare_topic(self, old: TopicVersion, new: TopicVersion) -> None:
         self._warn_of_skipping_policies(new.subject)
-        if old.policies == new.policies and old.row == new.row:
+        is_key = StoredRedisKey.FromString(old.row.settings).HasField("redis_key")
+        was_spared = self.counts_lifting and is_key and records_protection(self.old, old.row)
+        may_expire = bool(was_spared) and not records_protection(self.new, new.row)
+        if old.policies == new.policies and old.row == new.row and not may_expire:
             return
         warnings = exemptions.topic_warnings(self.new, new.row, new.subject, new.policies)
         self.report.warn_of_skipped(warnings)
-        if new.subject and _skips_tiering(new.policies, new.values):
+        wants_tiering = any(asks_for_tiering(one.settings) for one in new.policies if one)
+        if new.subject and wants_tiering and new.values.keys().isdisjoint(TIERING_FIELDS):
             self.report.untiered.append(new.subject.name)
         if old.values != new.values:
             self.report.impact.changed_topics += 1
 
         request = stricter.retention_request(old.values, new.values)
+        request.counts_deadlines = may_expire
         stricter.set_kept_backlog(request, old.effective_settings(), new.effective_settings())
         stricter.set_cleanup(request, settings_of(old.row), settings_of(new.row))
         if request.limits.retention_bytes:  # It is set only if it is stricter.
@@ -134,11 +141,10 @@ class Estimate:
             return
         self._describe_queue(topic, old, new)
 
-        request = stricter.queue_request(old.values, new.values)
+        old_values = old.values if self.counts_lifting else plain_values(old.values_with_sources)
+        request = stricter.queue_request(old_values, new.values)
         stricter.set_ttl(request, old.settings.rules, new.settings.rules, self.change.now_ms)
         stricter.set_filters(request, old.settings, new.settings)
-        if subscription_protection(self.new, new.row):
-            request.limits.ClearField("idle_expiry_ms")
         request.drops_dead_letters = may_lose_letters
         self._pause_losses.add(topic, old, new, request)
         if stricter.has_less_room(old.values, new.values):
@@ -162,7 +168,8 @@ class Estimate:
         request = stricter.retention_request({}, version.values)
         settings = version.effective_settings()
         stricter.set_kept_backlog(request, settings, settings)
-        request.counts_deadlines = not owning_queue(self.old, topic)  # Its queue would count them.
+        is_owned = owning_queue(self.old, topic)  # Its queue would count the deadlines.
+        request.counts_deadlines = not (is_owned or records_protection(self.new, topic))
         self.questions.ask(topic, None, request)
         async for listed in paced(self.new.queues_of(topic.number)):
             row = self.new.subscription(listed.number)  # It may have changed during a pause.
@@ -268,9 +275,3 @@ class Estimate:
                 self.report.impact.may_delete_data = True
                 self.report.warn("queues that the policy skips lose its dead-letter exchange")
                 self.questions.report_line(topic, queue.row).settings.append("dead_letter_exchange")
-
-
-def _skips_tiering(policies: Matched, values: Values) -> bool:
-    """Returns whether a topic's policies ask for tiering, but none of its settings applies."""
-    is_wanted = any(asks_for_tiering(policy.settings) for policy in policies if policy)
-    return is_wanted and values.keys().isdisjoint(TIERING_FIELDS)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from node.base.units import shown_bytes, shown_duration
+from node.messaging.policies.backlog import TTL
 from node.messaging.policies.change import Change, QueueVersion
 from node.messaging.policies.questions import Questions
 from node.messaging.policies.report import ImpactReport
@@ -18,6 +19,8 @@ from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.subscription_settings import QueueRules, QueueSettings
 from node.store.metadata.topics.topic_settings import TopicSettings
 from node.v1.policies_pb2 import PartitionImpactRequest
+
+_VERBS = {True: "deletes", False: "dead-letters"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +58,9 @@ class PauseLosses:
             # The leaders count it as a TTL, so the two must do the same to a message.
             is_like_ttl = limit.deletes != new.settings.gives_up_expired
             if may_count and is_like_ttl and limit.age_ms > duration_ms:
-                _count_older_than(request, limit.age_ms - duration_ms)
+                age_ms = limit.age_ms - duration_ms
+                if not request.limits.HasField(TTL) or age_ms < request.limits.message_ttl_ms:
+                    request.limits.message_ttl_ms = age_ms
                 self.report.warn_if_losing(new.row.subscription_id, warning)
                 continue
             self.report.warn(warning)
@@ -64,18 +69,12 @@ class PauseLosses:
                 self.questions.report_line(topic, new.row).settings.append(limit.setting)
 
 
-def _count_older_than(request: PartitionImpactRequest, age_ms: int) -> None:
-    limits = request.limits
-    if not limits.HasField("message_ttl_ms") or age_ms < limits.message_ttl_ms:
-        limits.message_ttl_ms = age_ms
-
-
 def _queue_limits(settings: QueueSettings) -> list[_Limit]:
     rules = settings.rules or QueueRules()
     limits = []
     if (ttl_ms := rules.message_ttl_ms) is not None:
         deletes = not settings.gives_up_expired
-        effect = f"the TTL {_verb(deletes=deletes)} messages after {_duration(ttl_ms)}"
+        effect = f"the TTL {_VERBS[deletes]} messages after {shown_duration(ttl_ms, is_exact=True)}"
         limits.append(_Limit("message_ttl_ms", effect, deletes, ttl_ms))
     if rules.length_max is not None:
         limits.append(_length_limit(settings, rules, "length_max", f"{rules.length_max:,}"))
@@ -89,25 +88,17 @@ def _length_limit(settings: QueueSettings, rules: QueueRules, setting: str, size
     if rules.rejects_overflow:
         return _Limit(setting, f"the length limit refuses messages beyond {size}", deletes=False)
     deletes = not settings.keeps_dead_letters
-    effect = f"the length limit {_verb(deletes=deletes)} the oldest messages beyond {size}"
+    effect = f"the length limit {_VERBS[deletes]} the oldest messages beyond {size}"
     return _Limit(setting, effect, deletes)
 
 
 def _topic_limits(storage: TopicSettings) -> list[_Limit]:
     limits = []
-    if storage.retention_ms and not storage.retention_keeps_backlog:
-        effect = f"retention deletes messages after {_duration(storage.retention_ms)}"
-        limits.append(_Limit("retention_ms", effect, deletes=True, age_ms=storage.retention_ms))
+    if (age_ms := storage.retention_ms) and not storage.retention_keeps_backlog:
+        effect = f"retention deletes messages after {shown_duration(age_ms, is_exact=True)}"
+        limits.append(_Limit("retention_ms", effect, deletes=True, age_ms=age_ms))
     if storage.retention_bytes:
         size = shown_bytes(storage.retention_bytes)
         effect = f"retention deletes the oldest messages beyond {size} in a partition"
         limits.append(_Limit("retention_bytes", effect, deletes=True))
     return limits
-
-
-def _verb(*, deletes: bool) -> str:
-    return "deletes" if deletes else "dead-letters"
-
-
-def _duration(ms: int) -> str:
-    return shown_duration(ms, is_exact=True)

@@ -46,6 +46,30 @@ async def test_a_forced_promotion_under_the_standbys_own_policy_needs_a_confirma
 
 
 @pytest.mark.longer
+@two_sites(nodes=1)
+async def test_a_promotion_counts_no_protected_queue_and_no_letter_that_stays(source, standby):
+    client = source.client
+    await client.routing.declare_queue("guarded")
+    await client.routing.declare_queue("unrouted", dead_letter_exchange="missing")
+    await client.routing.declare_queue("jobs")
+    for name in "guarded", "unrouted", "jobs":
+        await send(source, name, range(3))
+    await client.admin.alter_topic("guarded", protected=True)
+    await client.policies.set_policy("idle", "^guarded$", idle_expiry_ms=1_000)
+    pulled = await client.pull("unrouted", "queue", 3)
+    await client.settle([one.receipt for one in pulled], "dead_letter")
+    await standby.client.policies.set_policy("own", "^jobs$", length_max=2)
+    await standby.mirror()
+    await standby.caught_up()
+    impact = await standby.client.mirrors.estimate_promotion(NAME)
+    assert losses(impact) == {"jobs": (1, "length_max")}
+    assert (impact.expiring_queues, impact.dead_lettered_messages) == (0, 0)
+    await promote_anyway(standby, force=True)
+    await asyncio.sleep(30)
+    assert await standby.drain("guarded") == values(range(3))
+
+
+@pytest.mark.longer
 @pytest.mark.parametrize(
     ("policy", "deleted"),
     [

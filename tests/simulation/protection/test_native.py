@@ -30,6 +30,13 @@ async def protected_queue(client, by_policy=False, **settings):
     await protect(client, by_policy)
 
 
+async def lift(client, by_policy, **consent):
+    if by_policy:
+        await client.policies.delete_policy("guard", **consent)
+    else:
+        await client.admin.alter_topic(JOBS, protected=False, **consent)
+
+
 async def ready(client):
     return (await client.routing.get_queue(JOBS)).ready_messages
 
@@ -74,10 +81,7 @@ async def test_ordinary_work_continues(_cluster, client, *, by_policy):
 @with_client(nodes=1)
 async def test_lifting_is_logged_and_allows_the_deletion(_cluster, client, *, by_policy):
     await protected_queue(client, by_policy)
-    if by_policy:
-        await client.policies.delete_policy("guard")
-    else:
-        await client.admin.alter_topic(JOBS, protected=False)
+    await lift(client, by_policy)
     events = (await client.admin._call(methods.LIST_EVENTS, ListEventsRequest())).events
     expected = "lifts the protection" if by_policy else "protected: True -> unset"
     assert any(expected in event.detail for event in events)
@@ -115,12 +119,24 @@ async def test_a_queue_expires_only_a_whole_period_after_the_lifting(
 ):
     await protected_queue(client, by_policy, idle_expiry_ms=20_000)
     await asyncio.sleep(90)
-    await client.admin.alter_topic(JOBS, protected=False)
-    await client.policies.delete_policy("guard", **ANYWAY)
+    await lift(client, by_policy, **ANYWAY)
     await asyncio.sleep(10)
     assert await ready(client) == 3
     await asyncio.sleep(90)
     assert await client.routing.list_queues() == []
+
+
+@BY_POLICY
+@pytest.mark.parametrize("is_own", [False, True])
+@with_client(nodes=1)
+async def test_a_lifting_that_releases_an_expiry_asks(_cluster, client, *, by_policy, is_own):
+    await protected_queue(client, by_policy, **({"idle_expiry_ms": 5_000} if is_own else {}))
+    if not is_own:
+        await client.policies.set_policy("idle", JOBS, idle_expiry_ms=1_000)
+    with pytest.raises(QuorumqError, match="would delete 3 messages"):
+        await lift(client, by_policy)
+    await asyncio.sleep(30)
+    assert await ready(client) == 3
 
 
 @with_client(nodes=1)

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from kafka.protocol import consumer
 
+from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.openwire import commands as c
 from node.protocols.kafka.errors import KafkaCode
 from quorumq.v1.admin_pb2 import CreateTopicRequest
@@ -59,6 +60,8 @@ async def test_redis(clients):
     await call("XGROUP", "SETID", "prod", "workers", "0")
     await call("XADD", "prod", "*", "a", "b")
     assert (await call("XLEN", "prod"), await call("XLEN", "other")) == (3, 1)
+    with pytest.raises(RequestRefused, match="would delete 3 messages"):
+        await clients.api.policies.delete_policy(DeletePolicyRequest(name="guard"), ANYONE)
     assert await call("PERSIST", "prod") == 1
     await clients.api.policies.delete_policy(DeletePolicyRequest(name="guard"), ANYONE)
     assert await call("DEL", "prod") == 1
