@@ -1241,6 +1241,7 @@ type CreateTopicRequest struct {
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Config        *TopicConfig           `protobuf:"bytes,2,opt,name=config,proto3" json:"config,omitempty"`
 	ValidateOnly  bool                   `protobuf:"varint,3,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
+	KeepExisting  bool                   `protobuf:"varint,4,opt,name=keep_existing,json=keepExisting,proto3" json:"keep_existing,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1292,6 +1293,13 @@ func (x *CreateTopicRequest) GetConfig() *TopicConfig {
 func (x *CreateTopicRequest) GetValidateOnly() bool {
 	if x != nil {
 		return x.ValidateOnly
+	}
+	return false
+}
+
+func (x *CreateTopicRequest) GetKeepExisting() bool {
+	if x != nil {
+		return x.KeepExisting
 	}
 	return false
 }
@@ -2582,6 +2590,7 @@ type CreateSubscriptionRequest struct {
 	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
 	Config        *SubscriptionConfig    `protobuf:"bytes,3,opt,name=config,proto3" json:"config,omitempty"`
 	Start         *StartPosition         `protobuf:"bytes,4,opt,name=start,proto3,oneof" json:"start,omitempty"`
+	KeepExisting  bool                   `protobuf:"varint,5,opt,name=keep_existing,json=keepExisting,proto3" json:"keep_existing,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2642,6 +2651,13 @@ func (x *CreateSubscriptionRequest) GetStart() *StartPosition {
 		return x.Start
 	}
 	return nil
+}
+
+func (x *CreateSubscriptionRequest) GetKeepExisting() bool {
+	if x != nil {
+		return x.KeepExisting
+	}
+	return false
 }
 
 type CreateSubscriptionResponse struct {
@@ -12791,11 +12807,12 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x11_read_only_reasonB\x13\n" +
 	"\x11_uses_append_timeB\v\n" +
 	"\t_is_inertB\x0f\n" +
-	"\r_protected_by\"~\n" +
+	"\r_protected_by\"\xa3\x01\n" +
 	"\x12CreateTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12/\n" +
 	"\x06config\x18\x02 \x01(\v2\x17.quorumq.v1.TopicConfigR\x06config\x12#\n" +
-	"\rvalidate_only\x18\x03 \x01(\bR\fvalidateOnly\"k\n" +
+	"\rvalidate_only\x18\x03 \x01(\bR\fvalidateOnly\x12#\n" +
+	"\rkeep_existing\x18\x04 \x01(\bR\fkeepExisting\"k\n" +
 	"\x13CreateTopicResponse\x12+\n" +
 	"\x05topic\x18\x01 \x01(\v2\x15.quorumq.v1.TopicInfoR\x05topic\x12'\n" +
 	"\x0falready_existed\x18\x02 \x01(\bR\x0ealreadyExisted\"\xc5\x02\n" +
@@ -12960,12 +12977,13 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x06config\x18\x05 \x01(\v2\x1e.quorumq.v1.SubscriptionConfigR\x06config\x12\"\n" +
 	"\rcreated_at_ms\x18\x06 \x01(\x03R\vcreatedAtMs\x12=\n" +
 	"\bcontrols\x18\a \x01(\v2\x1c.quorumq.v1.DeliveryControlsH\x00R\bcontrols\x88\x01\x01B\v\n" +
-	"\t_controls\"\xbd\x01\n" +
+	"\t_controls\"\xe2\x01\n" +
 	"\x19CreateSubscriptionRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x126\n" +
 	"\x06config\x18\x03 \x01(\v2\x1e.quorumq.v1.SubscriptionConfigR\x06config\x124\n" +
-	"\x05start\x18\x04 \x01(\v2\x19.quorumq.v1.StartPositionH\x00R\x05start\x88\x01\x01B\b\n" +
+	"\x05start\x18\x04 \x01(\v2\x19.quorumq.v1.StartPositionH\x00R\x05start\x88\x01\x01\x12#\n" +
+	"\rkeep_existing\x18\x05 \x01(\bR\fkeepExistingB\b\n" +
 	"\x06_start\"\x87\x01\n" +
 	"\x1aCreateSubscriptionResponse\x12@\n" +
 	"\fsubscription\x18\x01 \x01(\v2\x1c.quorumq.v1.SubscriptionInfoR\fsubscription\x12'\n" +

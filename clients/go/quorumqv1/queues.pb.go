@@ -1477,6 +1477,7 @@ type DeclareQueueRequest struct {
 	PrefersShared     bool                   `protobuf:"varint,8,opt,name=prefers_shared,json=prefersShared,proto3" json:"prefers_shared,omitempty"`
 	AllowDataLoss     bool                   `protobuf:"varint,9,opt,name=allow_data_loss,json=allowDataLoss,proto3" json:"allow_data_loss,omitempty"`
 	Consent           []byte                 `protobuf:"bytes,10,opt,name=consent,proto3" json:"consent,omitempty"`
+	KeepExisting      bool                   `protobuf:"varint,11,opt,name=keep_existing,json=keepExisting,proto3" json:"keep_existing,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -1579,6 +1580,13 @@ func (x *DeclareQueueRequest) GetConsent() []byte {
 		return x.Consent
 	}
 	return nil
+}
+
+func (x *DeclareQueueRequest) GetKeepExisting() bool {
+	if x != nil {
+		return x.KeepExisting
+	}
+	return false
 }
 
 type DeclareQueueResponse struct {
@@ -2325,7 +2333,7 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\fMessageMeter\x12\x14\n" +
 	"\x05total\x18\x01 \x01(\x04R\x05total\x12\x1d\n" +
 	"\n" +
-	"per_second\x18\x02 \x01(\x01R\tperSecond\"\xc9\x03\n" +
+	"per_second\x18\x02 \x01(\x01R\tperSecond\"\xee\x03\n" +
 	"\x13DeclareQueueRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12/\n" +
@@ -2339,7 +2347,8 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\x0eprefers_shared\x18\b \x01(\bR\rprefersShared\x12&\n" +
 	"\x0fallow_data_loss\x18\t \x01(\bR\rallowDataLoss\x12\x18\n" +
 	"\aconsent\x18\n" +
-	" \x01(\fR\aconsentB\t\n" +
+	" \x01(\fR\aconsent\x12#\n" +
+	"\rkeep_existing\x18\v \x01(\bR\fkeepExistingB\t\n" +
 	"\a_policyB\r\n" +
 	"\v_partitionsB\x15\n" +
 	"\x13_replication_factorB\t\n" +

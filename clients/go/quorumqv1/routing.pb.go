@@ -398,6 +398,7 @@ type DeclareExchangeRequest struct {
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Namespace     string                 `protobuf:"bytes,2,opt,name=namespace,proto3" json:"namespace,omitempty"`
 	Config        *ExchangeConfig        `protobuf:"bytes,3,opt,name=config,proto3" json:"config,omitempty"`
+	KeepExisting  bool                   `protobuf:"varint,4,opt,name=keep_existing,json=keepExisting,proto3" json:"keep_existing,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -451,6 +452,13 @@ func (x *DeclareExchangeRequest) GetConfig() *ExchangeConfig {
 		return x.Config
 	}
 	return nil
+}
+
+func (x *DeclareExchangeRequest) GetKeepExisting() bool {
+	if x != nil {
+		return x.KeepExisting
+	}
+	return false
 }
 
 type DeclareExchangeResponse struct {
@@ -1480,11 +1488,12 @@ const file_quorumq_v1_routing_proto_rawDesc = "" +
 	"routingKey\x120\n" +
 	"\targuments\x18\x05 \x03(\v2\x12.quorumq.v1.HeaderR\targuments\x12\x1c\n" +
 	"\tnamespace\x18\x06 \x01(\tR\tnamespaceB\r\n" +
-	"\vdestination\"~\n" +
+	"\vdestination\"\xa3\x01\n" +
 	"\x16DeclareExchangeRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x122\n" +
-	"\x06config\x18\x03 \x01(\v2\x1a.quorumq.v1.ExchangeConfigR\x06config\"x\n" +
+	"\x06config\x18\x03 \x01(\v2\x1a.quorumq.v1.ExchangeConfigR\x06config\x12#\n" +
+	"\rkeep_existing\x18\x04 \x01(\bR\fkeepExisting\"x\n" +
 	"\x17DeclareExchangeResponse\x124\n" +
 	"\bexchange\x18\x01 \x01(\v2\x18.quorumq.v1.ExchangeInfoR\bexchange\x12'\n" +
 	"\x0falready_existed\x18\x02 \x01(\bR\x0ealreadyExisted\"F\n" +
