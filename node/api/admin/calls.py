@@ -38,6 +38,7 @@ from node.api.admin.redrives import sources_of
 from node.api.admin.service import AdminService
 from node.api.auth.permissions import Action, Permission
 from node.api.context import RequestContext
+from node.api.declarations import find_subscription, find_topic, keeping_existing
 from node.api.redis_streams.keys import StreamKeysApi
 from node.api.topics.definitions import DefinitionsApi
 from node.api.topics.group_deletion import delete_consumer_group
@@ -92,7 +93,15 @@ class AdminApi:
         change = admission.change
         topics = service.topics
         partitions = service.partitions
-        self.create_topic = change("CreateTopic", topics.create_topic, CREATE_TOPIC)
+        self.create_topic = keeping_existing(
+            change("CreateTopic", topics.create_topic, CREATE_TOPIC),
+            query(
+                "CreateTopic",
+                partial(find_topic, topics.access),
+                AccessRule(None, "name"),
+                _declared_topic_rule,
+            ),
+        )
         self.alter_topic = change(
             "AlterTopic", topics.alter_topic, AccessRule(None, "name"), _alter_topic_rule
         )
@@ -127,11 +136,18 @@ class AdminApi:
         subscriptions = service.subscriptions
         consumers = service.consumers
         records = service.records
-        self.create_subscription = change(
-            "CreateSubscription",
-            subscriptions.create_subscription,
-            _CREATE_SUBSCRIPTION,
-            _DEAD_LETTER_TARGET,
+        self.create_subscription = keeping_existing(
+            change(
+                "CreateSubscription",
+                subscriptions.create_subscription,
+                _CREATE_SUBSCRIPTION,
+                _DEAD_LETTER_TARGET,
+            ),
+            query(
+                "CreateSubscription",
+                partial(find_subscription, subscriptions),
+                AccessRule(Action.DESCRIBE, "topic", "name"),
+            ),
         )
         self.alter_subscription = change(
             "AlterSubscription",
@@ -386,6 +402,15 @@ def _redrive_topic_rule(
     prefix = "selection." if request.HasField("selection") else ""
     queue = "subscription" if request.moves_backlog else "kept_by"
     yield from AccessRule(Action.ADMIN, prefix + "dead_letter_topic", queue)(request, context)
+
+
+def _declared_topic_rule(
+    request: pb.CreateTopicRequest, context: RequestContext
+) -> Iterator[Permission]:
+    """`create` does not include `describe`, so either will do."""
+    if all(map(context.has, CREATE_TOPIC(request, context))):
+        return CREATE_TOPIC(request, context)
+    return AccessRule(Action.DESCRIBE, "name", via_subscription=True)(request, context)
 
 
 def _alter_topic_rule(

@@ -14,6 +14,7 @@ from node.api.auth.namespace_usage import NamespaceUsage
 from node.api.auth.permissions import Action, Permission
 from node.api.auth.quotas import Traffic
 from node.api.context import RequestContext
+from node.api.declarations import keeping_existing, kept_queue
 from node.api.exchanges import topology_listing as forms
 from node.api.exchanges.publishing import ExchangePublisher
 from node.api.exchanges.sns import SnsApi
@@ -33,8 +34,10 @@ from node.messaging.routing.service import RoutingCore
 from node.messaging.routing.sns import changes as sns_changes
 from node.messaging.routing.sns import model as sns_model
 from node.messaging.routing.submission import Failures, RoutedMessage
-from node.store.metadata.routing.model import StoredBinding
+from node.messaging.routing.topology import refuse_other_settings
+from node.store.metadata.routing.model import DEFAULT_EXCHANGE, StoredBinding
 from quorumq.v1 import routing_pb2 as pb
+from quorumq.v1.queues_pb2 import DeclareQueueRequest, DeclareQueueResponse, GetQueueRequest
 from quorumq.v1.records_pb2 import Header, Record
 
 RECORDS_MAX = 1_000  # in one Publish
@@ -66,7 +69,10 @@ class RoutingApi:
         self._new_publisher = partial(ExchangePublisher, core, admission, usage, disk)
         query = admission.query
         change = admission.change
-        self.declare_exchange = change("DeclareExchange", self._declare, _declare_rule)
+        self.declare_exchange = keeping_existing(
+            change("DeclareExchange", self._declare, _declare_rule),
+            query("DeclareExchange", self._find_exchange, partial(_named_rule, Action.DESCRIBE)),
+        )
         self.get_exchange = query("GetExchange", self._get, partial(_named_rule, Action.DESCRIBE))
         self.list_exchanges = query("ListExchanges", self._list_exchanges, AUTHENTICATED)
         self.delete_exchange = change(
@@ -75,7 +81,9 @@ class RoutingApi:
         self.list_bindings = query("ListBindings", self._list_bindings, AUTHENTICATED)
         self.sns = SnsApi(core, admission, self._binding_rights)
         self._review_exchange = queues.review_exchange
-        self.declare_queue = partial(queues.declare_queue, prefers_shared=False)
+        self.declare_queue = keeping_existing(
+            partial(queues.declare_queue, prefers_shared=False), self._find_queue
+        )
         self.get_queue = queues.get_queue
         self.list_queues = queues.list_queues
         self.delete_queue = queues.delete_queue
@@ -178,6 +186,24 @@ class RoutingApi:
             exchange=forms.exchange_info(catalog, row), already_existed=not is_new
         )
 
+    async def _find_exchange(
+        self, request: pb.DeclareExchangeRequest, context: RequestContext
+    ) -> pb.DeclareExchangeResponse | None:
+        """Returns None if the request would change the exchange."""
+        wanted = forms.stored_exchange(request, context)
+        row = await self._topology.exchange(wanted.namespace, wanted.name, Deadline.of(context))
+        refuse_other_settings(wanted, row)
+        if row.declared_again(wanted) != row or wanted.name == DEFAULT_EXCHANGE:
+            return None
+        info = forms.exchange_info(self._core.catalog, row)
+        return pb.DeclareExchangeResponse(exchange=info, already_existed=True)
+
+    async def _find_queue(
+        self, request: DeclareQueueRequest, context: RequestContext
+    ) -> DeclareQueueResponse | None:
+        query = GetQueueRequest(name=request.name, namespace=request.namespace, renew=True)
+        return kept_queue(request, (await self.get_queue(query, context)).queue)
+
     async def _get(
         self, request: pb.GetExchangeRequest, context: RequestContext
     ) -> pb.GetExchangeResponse:
@@ -260,7 +286,7 @@ def _is_ended_by_owner(row: StoredBinding, context: RequestContext) -> bool:
 
 def _named_rule(
     action: Action,
-    request: pb.GetExchangeRequest | pb.DeleteExchangeRequest,
+    request: pb.DeclareExchangeRequest | pb.GetExchangeRequest | pb.DeleteExchangeRequest,
     context: RequestContext,
 ) -> Iterator[Permission]:
     yield exchange_right(action, context.resolve_namespace(request.namespace), request.name)

@@ -89,7 +89,7 @@ class RoutingTopology:
         def make() -> r.PutExchange | None:
             current = self._catalog.exchange(wanted.namespace, wanted.name)
             if current is not None:
-                _refuse_other_settings(wanted, current)
+                refuse_other_settings(wanted, current)
                 if current.declared_again(wanted) == current:
                     return None
             _refuse_reserved(wanted.name)
@@ -331,7 +331,7 @@ def _refuse_reserved(name: str) -> None:
         raise RequestRefused("PERMISSION_DENIED", text)
 
 
-def _refuse_other_settings(wanted: StoredExchange, current: StoredExchange) -> None:
+def refuse_other_settings(wanted: StoredExchange, current: StoredExchange) -> None:
     if setting := wanted.difference(current):
         how = f"received {_shown(wanted, setting)} but current is {_shown(current, setting)}"
         text = f"inequivalent arg '{setting}' for exchange '{wanted.name}': {how}"
