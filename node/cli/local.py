@@ -1,8 +1,9 @@
 """`python -m node.cli.local`, which is `make cluster`: a cluster that keeps running.
 
 With --control it is also driven by another program: commands come on standard input, one per line,
-and each is answered with one JSON line on standard output. This is how bench/ and the pytest
-fixtures start and kill nodes without importing node/.
+and each is answered with one JSON line on standard output. This is how bench/ and, through
+`quorumq dev --control`, the libraries' test helpers start and kill nodes without importing node/.
+The first line, when the cluster is ready, is the answer to `status`.
 
     status            {"ok": true, "servers": "...", "nodes": {"1": {"pid": ..., ...}, ...}}
     kill N · pause N · resume N
@@ -20,9 +21,14 @@ The end of standard input is a `close`. At the end it says why: {"ok": true, "en
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import io
 import json
+import os
 import signal
 import sys
+import threading
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +37,7 @@ import uvloop
 
 from cluster.tasks import TaskGroup
 from node.cli.framework import failures, option
+from node.cli.nodes.dev_definitions import DevDefinitions
 from node.local_cluster import LocalCluster
 from node.local_node import NodeEnded
 
@@ -51,7 +58,6 @@ _STATUS_FIELDS = (
     help="Directory for data and logs. Default: a temporary directory, deleted on exit.",
 )
 @option.repeated("--set", "settings", metavar="NAME=VALUE", help="A setting for all nodes.")
-@click.option("--options", default="{}", metavar="JSON", help="Further arguments of LocalCluster.")
 @option.flag("--control", help="Read control commands from standard input.")
 @option.flag("--secure", help="Require TLS and authentication.")
 @option.flag("--http", help="Serve the HTTP API and the console on every node.")
@@ -65,27 +71,34 @@ def command(
     nodes: int,
     base_dir: Path | None,
     settings: tuple[str, ...],
-    options: str,
     control: bool,
     **features: Any,
 ) -> None:
     """Run a local cluster on free ports until interrupted."""
     parts = (setting.partition("=") for setting in settings)
     pairs = {name: value for name, _, value in parts}
-    flags = {"nodes": nodes, "base_dir": base_dir, "settings": pairs, **features}
     try:
-        cluster = LocalCluster.from_options(flags | json.loads(options))
-        uvloop.run(_run(cluster, control=control))
+        run({"nodes": nodes, "base_dir": base_dir, "settings": pairs, **features}, control=control)
     except KeyboardInterrupt:
         sys.exit(failures.INTERRUPTED)
-    except (NodeEnded, TimeoutError, ValueError) as error:
-        first, _, rest = str(error).partition("\n")
-        failures.tell("CLUSTER", first)
-        print(rest, file=sys.stderr)
-        sys.exit(failures.OTHER)
+    except failures.CommandFailed as error:
+        failures.tell(error.reason, error.message)
+        sys.exit(error.exit_code)
 
 
-async def _run(cluster: LocalCluster, *, control: bool) -> None:
+def run(
+    options: Mapping[str, Any], *, control: bool, definitions: DevDefinitions | None = None
+) -> None:
+    """Runs a cluster with these arguments of LocalCluster until its end. Raises CommandFailed."""
+    try:
+        uvloop.run(_run(LocalCluster.from_options(options), control, definitions))
+    except (NodeEnded, OSError, ValueError) as error:
+        cause, _, last_words = str(error).partition("\n")
+        print(last_words, file=sys.stderr)
+        raise failures.CommandFailed("CLUSTER", cause) from error
+
+
+async def _run(cluster: LocalCluster, control: bool, definitions: DevDefinitions | None) -> None:
     loop = asyncio.get_running_loop()
     signalled: asyncio.Future[signal.Signals] = loop.create_future()
 
@@ -95,7 +108,11 @@ async def _run(cluster: LocalCluster, *, control: bool) -> None:
 
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, on_signal, number)
+    if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # nohup ignores it on purpose.
+        loop.add_signal_handler(signal.SIGHUP, on_signal, signal.SIGHUP)
     async with cluster:
+        if definitions is not None:
+            await definitions.apply(list(cluster.nodes.values()))
         if control:
             async with TaskGroup("control") as tasks:
                 serving = tasks.start(_serve_commands(cluster), name="commands")
@@ -151,9 +168,7 @@ def _welcome(cluster: LocalCluster) -> str:
 
 async def _serve_commands(cluster: LocalCluster) -> str:
     """Returns why there are no more commands."""
-    loop = asyncio.get_running_loop()
-    reader = asyncio.StreamReader()
-    await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
+    reader = _standard_input()
     print(json.dumps({"ok": True, **_status(cluster)}), flush=True)
     while True:
         words = (await reader.readline()).decode().split(maxsplit=2)
@@ -167,6 +182,23 @@ async def _serve_commands(cluster: LocalCluster) -> str:
         except Exception as error:  # One failed command must not end the cluster.
             answer = {"ok": False, "error": f"{type(error).__name__}: {error}"}
         print(json.dumps(answer, default=str), flush=True)
+
+
+def _standard_input() -> asyncio.StreamReader:
+    """Reads on a thread, because libuv aborts the process if it is to watch a file or /dev/null."""
+    loop = asyncio.get_running_loop()
+    reader = asyncio.StreamReader()
+
+    def read() -> None:
+        with contextlib.suppress(RuntimeError):  # The event loop has closed.
+            try:
+                while data := os.read(sys.stdin.fileno(), io.DEFAULT_BUFFER_SIZE):
+                    loop.call_soon_threadsafe(reader.feed_data, data)
+            finally:
+                loop.call_soon_threadsafe(reader.feed_eof)
+
+    threading.Thread(target=read, name="standard input", daemon=True).start()
+    return reader
 
 
 async def _execute(cluster: LocalCluster, verb: str, rest: list[str]) -> dict[str, Any]:

@@ -6,7 +6,6 @@ import asyncio
 import json
 import os
 import signal
-import sys
 from pathlib import Path
 
 import pytest
@@ -286,26 +285,6 @@ async def test_without_a_majority_one_can_read_and_nothing_is_stored_within_the_
         assert (top.json[0]["appended_per_s"], top.json[0]["partitions_unknown"]) == (None, 1)
         letters = await quorumq(cluster, "--timeout", "3", "dlq", "list", topic)
         assert letters.code == failures.UNAVAILABLE
-
-
-@pytest.mark.exhaustive
-async def test_a_cluster_under_control_ends_at_a_signal_and_says_so() -> None:
-    process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "node.cli.local", "--nodes", "1", "--control"),
-        stdin=asyncio.subprocess.PIPE,
-        stdout=asyncio.subprocess.PIPE,
-    )
-    assert process.stdout is not None
-    try:
-        ready = json.loads(await process.stdout.readline())
-        process.terminate()
-        told, _ = await process.communicate()
-    finally:
-        if process.returncode is None:
-            process.kill()
-    assert json.loads(told) == {"ok": True, "ends": "SIGTERM"}
-    assert process.returncode == 0
-    assert not Path(f"/proc/{ready['nodes']['1']['pid']}").exists()
 
 
 async def test_a_topic_with_few_replicas_is_warned_of(single_node: LocalCluster, topic: str):

@@ -1,4 +1,4 @@
-"""`quorumq dev` runs a development cluster on fixed ports."""
+"""`quorumq dev` runs a development cluster on fixed ports, or one for tests on free ports."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import errno
 import itertools
+import json
 import os
 import shlex
 import signal
@@ -13,10 +14,11 @@ import socket
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO
+from typing import Any, BinaryIO
 
 import click
 import uvloop
+from click.core import ParameterSource
 
 from cluster.addresses import is_loopback, split_host_port
 from cluster.tasks import TaskGroup
@@ -27,11 +29,12 @@ from node.base.config.standalone import STANDARD_PORTS
 from node.base.config.values import ValueRefused, parse_endpoint
 from node.base.encryption.key_file import create_key_file
 from node.base.system_calls import port_lock
-from node.cli.definitions.errors import as_failures
+from node.cli import local
 from node.cli.framework import failures, option
-from node.cli.framework.session import failed, pairs_option, parse_pairs
+from node.cli.framework.session import pairs_option, parse_pairs
 from node.cli.framework.standard_streams import OutputClosed
 from node.cli.nodes import dev_directory
+from node.cli.nodes.dev_definitions import DevDefinitions
 from node.cli.nodes.dev_directory import (
     DEFAULT_PORT,
     NODES_MAX,
@@ -41,13 +44,9 @@ from node.cli.nodes.dev_directory import (
     STANDBY_PORT_OFFSET,
     DevLayout,
 )
-from node.cli.nodes.dev_standby import DevStandby, connect_as_root
+from node.cli.nodes.dev_standby import DevStandby
 from node.local_cluster import STOP_TIMEOUT_S
 from node.local_node import LocalNode, NodeEnded, failover_url, free_ports, is_free
-from quorumq.errors import QuorumqError
-
-if TYPE_CHECKING:
-    from node.definitions.source import DefinitionsSource
 
 _READY_TIMEOUT_S = 120.0
 _POLL_INTERVAL_S = 0.2
@@ -150,6 +149,12 @@ def _parse_host(_context: click.Context, _option: click.Parameter, text: str) ->
     help="Apply this file before reporting readiness, as `quorumq definitions apply` does.",
 )
 @pairs_option("--set", "settings", help="Override a setting on all nodes. Can be repeated.")
+@option.flag(
+    "--control",
+    help="Run a temporary cluster on free ports for the tests of a program. Print its addresses as"
+    " one line of JSON, and end when standard input closes.",
+)
+@click.option("--options", type=json.loads, default="{}", hidden=True)  # for the pytest fixtures
 def command(
     nodes: int | None,
     data_dir: Path | None,
@@ -158,6 +163,8 @@ def command(
     all_protocols: bool,
     definitions: BinaryIO | None,
     settings: tuple[str, ...],
+    control: bool,
+    options: dict[str, Any],
     **features: bool,
 ) -> None:
     """Run a development cluster until interrupted.
@@ -170,12 +177,14 @@ def command(
     overrides = dict(parse_pairs(settings, option="--set"))
     if all_protocols:
         features |= dict.fromkeys(PROTOCOL_FLAGS, True)
-    source = None
-    if definitions is not None:
-        from node.definitions.source import DefinitionsSource  # It imports most of the broker.
-
-        with as_failures():
-            source = DefinitionsSource.read(definitions)
+    source = None if definitions is None else DevDefinitions(definitions)
+    if control:
+        _refuse_with_control("data_dir", "port", "host", "standby")
+        del features["standby"]
+        flags = {"nodes": nodes or 1, "settings": overrides, "environment": _NODE_ENVIRONMENT}
+        features |= {"http": all_protocols, "sqs": all_protocols}
+        local.run(flags | features | options, control=True, definitions=source)
+        return
     try:
         with dev_directory.locked_directory(data_dir) as directory:
             layout = dev_directory.resolve_layout(
@@ -201,6 +210,13 @@ def command(
                 uvloop.run(supervisor.run())
     except OSError as error:
         raise _cluster_failure(f"cannot run the cluster: {error}", []) from error
+
+
+def _refuse_with_control(*names: str) -> None:
+    context = click.get_current_context()
+    for name in names:
+        if context.get_parameter_source(name) is not ParameterSource.DEFAULT:
+            raise click.UsageError(f"--control cannot be combined with {config.flag_of(name)}")
 
 
 @contextlib.contextmanager
@@ -309,7 +325,7 @@ class DevSupervisor:
         self,
         nodes: list[LocalNode],
         standby: DevStandby | None,
-        definitions: DefinitionsSource | None = None,
+        definitions: DevDefinitions | None = None,
         *,
         is_temporary: bool,
     ) -> None:
@@ -364,7 +380,7 @@ class DevSupervisor:
     async def _monitor(self) -> None:
         await self._wait_ready()
         if self._definitions is not None:
-            await self._apply(self._definitions)
+            await self._definitions.apply(self._nodes)
         if self._standby is not None:
             await self._standby.create_mirror()
         _report(self._banner())
@@ -375,14 +391,6 @@ class DevSupervisor:
                     _report(f"{self._label(node)} exited; see {node.log_path}. {_remedy(node)}")
             await asyncio.sleep(_POLL_INTERVAL_S)
         raise _cluster_failure("all nodes have exited", self._all)
-
-    async def _apply(self, definitions: DefinitionsSource) -> None:
-        try:
-            async with connect_as_root(self._nodes) as client:
-                with as_failures():
-                    await definitions.apply_without_loss(client)
-        except QuorumqError as error:
-            raise failed(error, changes=True) from error
 
     async def _wait_ready(self) -> None:
         try:

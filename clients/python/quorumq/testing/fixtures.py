@@ -1,8 +1,8 @@
 """Provides pytest fixtures that run real nodes for the tests of an application.
 
 Enable them in the top-level conftest.py with `pytest_plugins = ["quorumq.testing.fixtures"]`. They
-need the server package in the same environment. They are synchronous, so they work with any asyncio
-plugin and with none.
+need the server's command `quorumq`, in this environment or on the PATH. They are synchronous, so
+they work with any asyncio plugin and with none.
 """
 
 from __future__ import annotations

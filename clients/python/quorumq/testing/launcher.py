@@ -1,15 +1,17 @@
 """Controls the process that launches the nodes of a test cluster.
 
-The server's packages are named `node` and `cluster`, as an application's own modules may be. They
-are therefore imported only by that process, which cannot see the application's.
+That process is the server's command `quorumq`, so the tests' interpreter needs no server. The
+server's packages are named `node` and `cluster`, as an application's own modules may be, so the
+process must not see the application's.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import shutil
 import subprocess
-import sys
+import sysconfig
 import tempfile
 from collections.abc import Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -28,16 +30,17 @@ class ClusterError(Exception):
 
 
 class Launcher:
-    """Runs `node.cli.local --control`, which answers each command with one line of JSON."""
+    """Runs `quorumq dev --control`, which answers each command with one line of JSON."""
 
     def __init__(self, options: Mapping[str, Any]) -> None:
         """Returns when every node is ready."""
         options = dict(options)
         environment = _environment(options.pop("environment", None) or {})
-        arguments = ["--control", "--options", json.dumps(options, default=_to_json)]
+        arguments = ["dev", "--control", "--options", json.dumps(options, default=_to_json)]
+        command = [_find_server(), *arguments]
         self._errors = tempfile.TemporaryFile("a+")  # noqa: SIM115  # until `close`
         self._process = subprocess.Popen(
-            [sys.executable, "-P", "-m", "node.cli.local", *arguments],
+            command,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=self._errors,
@@ -89,8 +92,6 @@ class Launcher:
         code = self._process.wait()
         self._errors.seek(0)
         output = self._errors.read().strip()
-        if "No module named 'node'" in output:
-            return ClusterError(f"a test cluster needs quorumq-server installed in {sys.prefix}")
         return ClusterError(f"the test cluster has ended with exit code {code}\n{output}")
 
 
@@ -105,7 +106,7 @@ def apply_definitions(file: Path, servers: str, credentials: Mapping[str, str]) 
         environment["QUORUMQ_SERVERS"] = servers
         arguments = ["definitions", "apply", "--yes", str(file.absolute())]
         result = subprocess.run(
-            [sys.executable, "-P", "-m", "node", *arguments],
+            [_find_server(), *arguments],
             stdin=subprocess.DEVNULL,
             capture_output=True,
             env={**environment, **credentials},
@@ -113,6 +114,19 @@ def apply_definitions(file: Path, servers: str, credentials: Mapping[str, str]) 
         )
     if result.returncode != 0:
         raise ClusterError(f"{file} could not be applied:\n{result.stdout}{result.stderr}")
+
+
+def _find_server() -> str:
+    """Prefers the command of this interpreter's environment, which need not be activated."""
+    own = sysconfig.get_path("scripts")
+    users = sysconfig.get_path("scripts", sysconfig.get_preferred_scheme("user"))
+    command = shutil.which("quorumq", path=os.pathsep.join([own, *os.get_exec_path(), users]))
+    if command is None:
+        raise ClusterError(
+            "a test cluster needs the command `quorumq` on the PATH: install quorumq-server, in"
+            " this environment or in another one"
+        )
+    return command
 
 
 def _environment(overrides: Mapping[str, str]) -> dict[str, str]:
