@@ -24,7 +24,6 @@ from node.store.metadata.routing.model import (
 from node.store.metadata.subscription_names import named_subscription
 from node.store.metadata.topics.model import (
     Subscription,
-    SubscriptionKind,
     Topic,
     namespace_of,
 )
@@ -187,7 +186,7 @@ class TargetFinder:
     def targets_of(self, row: Subscription) -> list[str]:
         """Returns full topic names. A dead-letter topic is listed even if it does not exist."""
         source = self._catalog.topic(row.topic)
-        if row.kind is not SubscriptionKind.QUEUE or source is None:
+        if row.is_placeholder or source is None:
             return []
         settings = settings_with_policies(self._catalog, row)
         rules = settings.rules

@@ -108,12 +108,17 @@ class GroupOffsets:
     async def ensure(
         self, group_key: str, topic_name: str, deadline: Deadline
     ) -> tuple[Topic, Subscription]:
-        """Creates the subscription if it is missing. Raises GroupRefused if it is a queue."""
+        """Creates the subscription if it is missing. Raises GroupRefused if it is a queue, or if it
+        is paused, which would not stop the group."""
         topic = self._access.topic_here(topic_name, None)
         if self._catalog.subscription_by_name(topic.number, group_key) is None:
             await self._create(group_key, topic, deadline)
         if (found := self.find(group_key, topic_name)) is None:
             raise used_by_others(group_key, topic_name)
+        _, row = found
+        if subscription_settings.queue_settings(row.settings).is_paused(self._router.wall_ms()):
+            text = f"subscription {group_key} of {topic_name} is paused"
+            raise GroupRefused(GroupError.INCONSISTENT_GROUP_PROTOCOL, text)
         return found
 
     async def create_positions(

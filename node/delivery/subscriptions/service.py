@@ -10,6 +10,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from cluster import features
 from cluster.controller import commands as c
 from node.base.accounts import total_account
 from node.base.rpc.call import Call, Deadline
@@ -19,6 +20,7 @@ from node.base.rpc.field_masks import merged, refuse_others, refuse_unknown_fiel
 from node.delivery.kafka_groups.locator import subscription_members
 from node.delivery.queue.pauses import QueuePauses
 from node.delivery.subscriptions.consumers import subscription_of
+from node.delivery.subscriptions.other_readers import refuse_ignored_settings
 from node.delivery.subscriptions.partition_pages import chosen_partitions
 from node.delivery.subscriptions.views import SubscriptionViews
 from node.log.read.offsets import Offsets, check_start
@@ -76,6 +78,7 @@ class AdminSubscriptions:
         check_subscription_name(request.name)
         settings.check(request.config, topic=request.topic)
         settings.refuse_declared_fields(request.config, pb.SubscriptionConfig())
+        await self._enable_stream_controls(request.config.kind, request.config)
         if request.HasField("start"):
             check_start("start", request.start)
         topic = await self.access.topic(request.topic, None, deadline)
@@ -167,7 +170,14 @@ class AdminSubscriptions:
         current = settings.with_defaults(row.kind, row.settings)
         if (mask := without_declared_paths(request.update_mask)) is not None:
             settings.refuse_declared_fields(merged(current, request.config, mask), current)
+        await self._enable_stream_controls(row.kind, request.config)
         return topic, row
+
+    async def _enable_stream_controls(self, kind: int, config: pb.SubscriptionConfig) -> None:
+        """Raises RequestRefused while a node would ignore these settings of a stream."""
+        has_controls = any(getattr(config, name) for name in settings.STREAM_CONTROL_FIELDS)
+        if has_controls and kind == SubscriptionKind.STREAM:
+            await self.router.ensure_cluster_version(features.STREAM_CONTROLS)
 
     def alter_command(
         self, subscription_id: str, request: pb.AlterSubscriptionRequest
@@ -188,6 +198,8 @@ class AdminSubscriptions:
             if getattr(new, name) != getattr(old, name):
                 raise settings.bad_config(f"config.{name}", "is fixed at creation")
         settings.check(new, topic=request.topic)
+        if topic is not None:
+            refuse_ignored_settings(self.access.catalog, topic, row, request.config)
         return t.AlterSubscription(
             subscription_id=subscription_id,
             settings_version=row.settings_version,

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from functools import lru_cache
 
-from cluster.controller import commands as c
 from cluster.controller.model import Operation, OperationKind
 from node.base.rpc.errors import KIND_OF
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.catalog_access import public_reason
 from node.store.metadata.copies import former_names, is_inert
 from node.store.metadata.policies.active_controls import active_controls
 from node.store.metadata.protection import protected_by, topic_protection
@@ -22,16 +22,6 @@ from node.store.metadata.topics.topic_settings import (
 )
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import errors_pb2
-
-# The catalog's refusal reasons that have a different name in the public API.
-_PUBLIC_REASONS: dict[str, str] = {
-    c.CatalogReason.GROUP_NOT_FOUND: "TOPIC_NOT_FOUND",  # A topic has all its groups or none.
-    c.CatalogReason.NOT_FOUNDED: "NO_LEADER",  # The first entry is not written yet.
-    c.CatalogReason.MEMBER_GONE: "OPERATION_CONFLICT",
-    c.CatalogReason.MEMBER_NEEDED: "OPERATION_CONFLICT",
-    c.CatalogReason.MACHINE_VERSION: "OPERATION_CONFLICT",
-    c.CatalogReason.STALE: "OPERATION_CONFLICT",  # after retries until the deadline
-}
 
 # Of these, 0 and absence both mean "no limit"; answers leave them out.
 _NO_LIMIT = ("retention_bytes", "retention_ms", "dedup_window_ms", *TIERING_FIELDS)
@@ -132,7 +122,3 @@ def _error(row: Operation) -> errors_pb2.Error:
     reason = public_reason(row.reason)
     reason = reason if reason in KIND_OF else "UNSPECIFIED"
     return errors_pb2.Error(reason=f"REASON_{reason}", message=row.message, outcome_known=True)
-
-
-def public_reason(reason: str) -> str:
-    return _PUBLIC_REASONS.get(reason, str(reason))

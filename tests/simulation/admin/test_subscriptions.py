@@ -149,7 +149,7 @@ async def test_what_a_create_is_refused_for(cluster: SimCluster) -> None:
     assert await why(config=config(kind=9)) == (not_yet, "kind_9")
     for name, value in (
         ("lease_ms", 0),
-        ("dead_letter_topic", ""),
+        ("rate_limit", 5),
         ("subject_filter", "a"),
         ("ordered_by_key", True),
     ):

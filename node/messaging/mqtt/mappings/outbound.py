@@ -119,7 +119,9 @@ class _Forwarder:
             await self._resume()
             return
         has_uncommitted = self._offset > position.position
-        if self._outgoing:
+        if self._context.subscriptions.pauses.is_paused(self._subscription_id):
+            await asyncio.sleep(SLOW_RETRY_S)
+        elif self._outgoing:
             await self._publish()
         elif has_uncommitted and (self._needs_commit or not self._commit_due.left_s()):
             await self._commit(position)

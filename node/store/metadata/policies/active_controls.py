@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from node.store.metadata.mirrors.tables import MirrorTables
+from node.store.metadata.objects.group_records import active_group
 from node.store.metadata.policies.delivery_controls import control_values
 from node.store.metadata.policies.matching import Matched, policies_of
 from node.store.metadata.policies.precedence import OPERATOR, POLICY, Sourced
 from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.policies.subjects import queue_subject
 from node.store.metadata.topics.delivery_controls import UNTIL_RESUMED
-from node.store.metadata.topics.model import Subscription, SubscriptionKind
+from node.store.metadata.topics.model import Subscription
 from quorumq.v1.admin_pb2 import SubscriptionConfig
 from quorumq.v1.queues_pb2 import DeliveryControls
 
@@ -18,12 +19,12 @@ def active_controls(
     catalog: MirrorTables, row: Subscription, wall_ms: int
 ) -> DeliveryControls | None:
     """Returns None if the subscription is neither paused nor limited."""
-    if row.kind is not SubscriptionKind.QUEUE:
-        return None
     settings = settings_with_policies(catalog, row)
     is_paused = settings.is_paused(wall_ms)
     if not is_paused and settings.rate is None:
         return None
+    if (topic := catalog.topic(row.topic)) and active_group(catalog, topic, row):
+        return None  # The group has joined at the moment of the pause, which cannot stop it.
     matched = policies_of(catalog).matching(queue_subject(catalog, row))
     values = control_values(SubscriptionConfig.FromString(row.settings), matched)
     controls = DeliveryControls(paused=is_paused)

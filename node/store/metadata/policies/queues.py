@@ -73,7 +73,7 @@ class _Derived(NamedTuple):
 
 
 def settings_with_policies(catalog: MirrorTables, row: Subscription) -> QueueSettings:
-    """Returns the settings of a queue subscription. Leaders call this several times per update."""
+    """Returns the settings of a subscription. Leaders call this several times per update."""
     settings = _cached_settings(catalog, row)
     if row.name == SHARE_SUBSCRIPTION and settings.rules and catalog.has_persistent_members(row):
         rules = replace(settings.rules, auto_delete=False, idle_expiry_ms=None)

@@ -10,7 +10,7 @@ from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
 from node.store.metadata.policies.matching import ResourceKind, Subject
 from node.store.metadata.policies.scope import provenance_of
 from node.store.metadata.routing.filter_index import FILTERS_ATTRIBUTE, SESSION_ATTRIBUTE
-from node.store.metadata.topics.model import Subscription, Topic
+from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.store.metadata.topics.names import SEPARATOR, unescape
 from node.store.metadata.topics.tables import TopicTables
 from node.v1.objects_pb2 import QueueDefinition
@@ -38,13 +38,15 @@ def queue_kind(declared: QueueConfig) -> ResourceKind:
 
 
 def queue_subject(catalog: TopicTables, row: Subscription) -> Subject | None:
-    """Returns how policies see a queue subscription, or None if none applies to it.
+    """Returns how policies see a subscription, or None if none applies to it, as for a stream's.
 
     A subscription that is not a named queue is matched by its topic's name. So is one that a client
     addresses as TOPIC::SUBSCRIPTION, because doing that must neither lift nor add a limit.
     """
     topic = catalog.topic(row.topic)
     if topic is None or held_for(catalog, topic.name) or is_remnant(row):
+        return None
+    if row.kind is SubscriptionKind.STREAM and not row.is_placeholder:
         return None
     subject = _named_queue(catalog, topic, row)
     return subject and subject._replace(provenance=provenance_of(catalog, topic))

@@ -1,4 +1,4 @@
-"""Interprets and checks the pause and the rate limit of a queue subscription.
+"""Interprets and checks the pause of a subscription and the rate limit of a queue.
 
 SubscriptionConfig and PolicySettings have the same four fields for them. Operators change these
 while a queue runs, so unlike other settings they are not compared when it is declared again.

@@ -5,7 +5,8 @@ Unsupported settings are rejected by name, so that no client relies on one that 
 `check` validates a request, and `stored` serializes its explicit fields for the catalog.
 `with_defaults` reads them back, and `queue_settings` turns them into the QueueSettings that
 partition leaders use. A *declared* queue, which DeclareQueue has created, also has RabbitMQ's
-settings in a nested QueueConfig, from which its QueueRules come.
+settings in a nested QueueConfig, from which its QueueRules come. A stream subscription shares the
+STREAM_CONTROL_FIELDS with queues, and they are read from its QueueSettings too.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from node.partition.queues.update import backoff_ms
 from node.store.metadata.former_queues import former_queue
 from node.store.metadata.topics.delivery_controls import (
     CONTROL_FIELDS,
+    PAUSE_FIELDS,
     RateLimit,
     clear_unused_controls,
     control_violations,
@@ -96,6 +98,8 @@ _OFF_WHEN_EMPTY = (
 
 
 DECLARED_FIELDS = ("declared", "policy")  # Only DeclareQueue sets these.
+FAILURE_FIELDS = ("failed_attempts_max", "dead_letter_topic")
+STREAM_CONTROL_FIELDS = (*FAILURE_FIELDS, *PAUSE_FIELDS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -278,7 +282,7 @@ _DERIVED_FIELDS = (
 )
 _QUEUE_FIELDS = tuple(f.name for f in fields(QueueSettings) if f.name not in _DERIVED_FIELDS)
 _FIELDS = {
-    pb.SUBSCRIPTION_KIND_STREAM: ("revoke_timeout_ms", "idle_expiry_ms"),
+    pb.SUBSCRIPTION_KIND_STREAM: ("revoke_timeout_ms", "idle_expiry_ms", *STREAM_CONTROL_FIELDS),
     pb.SUBSCRIPTION_KIND_QUEUE: (*_QUEUE_FIELDS, *DECLARED_FIELDS, *CONTROL_FIELDS),
 }
 
@@ -325,6 +329,9 @@ def _check_constraints(config: pb.SubscriptionConfig, topic: str) -> None:
         _check_dead_letter_topic(config.dead_letter_topic, topic)
     elif config.dead_letter_expired:
         raise bad_config("config.dead_letter_expired", "needs a dead_letter_topic")
+    elif config.failed_attempts_max and config.kind == pb.SUBSCRIPTION_KIND_STREAM:
+        text = "needs a dead_letter_topic, because a stream subscription cannot keep dead letters"
+        raise bad_config("config.failed_attempts_max", text)
     if config.filter:
         _check_filter(config.filter)
     for name in ("ordered_by_key", "tenant_header"):
@@ -416,7 +423,8 @@ def with_defaults(kind: int, settings: bytes) -> pb.SubscriptionConfig:
     for name, value in _DEFAULTS[kind].items():
         if not config.HasField(name):
             setattr(config, name, value)
-    if kind == pb.SUBSCRIPTION_KIND_QUEUE and not config.HasField("failed_attempts_max"):
+    has_limit = kind == pb.SUBSCRIPTION_KIND_QUEUE or config.dead_letter_topic
+    if has_limit and not config.HasField("failed_attempts_max"):
         config.failed_attempts_max = _default_attempts_max(config)
     return config
 
@@ -433,7 +441,7 @@ def _default_attempts_max(config: pb.SubscriptionConfig) -> int:
 
 @lru_cache(maxsize=SUBSCRIPTIONS_MAX)  # Leaders call this on every tick.
 def queue_settings(settings: bytes) -> QueueSettings:
-    """Parses the stored settings of a queue subscription."""
+    """Parses the stored settings of a subscription."""
     config = with_defaults(pb.SUBSCRIPTION_KIND_QUEUE, settings)
     values = {name: getattr(config, name) for name in _QUEUE_FIELDS}
     values["pause_end_ms"] = pause_end_ms(config)
