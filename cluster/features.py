@@ -142,4 +142,4 @@ SINGLE_EXPIRIES: Final = 31  # Retention can remove a single record that is unse
 UNDO_LOGS: Final = 31  # A forced promotion can undo recent acknowledgements.
 DELETED_LETTERS: Final = 31  # DeleteRecords also removes the dead letters that wait for a target.
 REMNANTS: Final = 31  # A deletion can leave a queue's dead letters behind under another name.
-STREAM_CONTROLS: Final = 31  # A stream subscription can have a pause and a dead-letter topic.
+STREAM_FAILURES: Final = 31  # A stream subscription can retry, skip and dead-letter, and pause.

@@ -175,9 +175,9 @@ class AdminSubscriptions:
 
     async def _enable_stream_controls(self, kind: int, config: pb.SubscriptionConfig) -> None:
         """Raises RequestRefused while a node would ignore these settings of a stream."""
-        has_controls = any(getattr(config, name) for name in settings.STREAM_CONTROL_FIELDS)
+        has_controls = pause_end_ms(config) or any(map(config.HasField, settings.FAILURE_FIELDS))
         if has_controls and kind == SubscriptionKind.STREAM:
-            await self.router.ensure_cluster_version(features.STREAM_CONTROLS)
+            await self.router.ensure_cluster_version(features.STREAM_FAILURES)
 
     def alter_command(
         self, subscription_id: str, request: pb.AlterSubscriptionRequest

@@ -29,8 +29,10 @@ async def test_an_attempt_limit_needs_a_dead_letter_topic(client):
     admin = client.admin
     error = await refusal(admin.alter_subscription("t", "s", failed_attempts_max=3))
     assert (error.reason, "needs a dead_letter_topic" in error.message) == ("BAD_CONFIG", True)
+    altered = await admin.alter_subscription("t", "s", retry_delay_ms=500)
+    assert (altered.config.failed_attempts_max, altered.config.retry_delay_ms_max) == (0, 500)
     altered = await admin.alter_subscription("t", "s", dead_letter_topic="failed")
-    assert altered.config.failed_attempts_max == 20
+    assert (altered.config.failed_attempts_max, altered.config.retry_delay_ms_max) == (20, 60_000)
     await admin.alter_subscription("t", "s", failed_attempts_max=3)
     error = await refusal(admin.alter_subscription("t", "s", dead_letter_topic=""))
     assert "needs a dead_letter_topic" in error.message
@@ -49,7 +51,7 @@ async def test_the_policies_of_queues_do_not_pause_a_stream(client):
     assert (altered.controls.paused, altered.controls.paused_by) == (True, "")
 
 
-@with_stream(machine_version={3: features.STREAM_CONTROLS - 1})
+@with_stream(machine_version={3: features.STREAM_FAILURES - 1})
 async def test_the_settings_wait_for_the_upgrade_of_all_nodes(client):
     admin = client.admin
     for setting in CONTROLS:

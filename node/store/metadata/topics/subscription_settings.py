@@ -6,7 +6,7 @@ Unsupported settings are rejected by name, so that no client relies on one that 
 `with_defaults` reads them back, and `queue_settings` turns them into the QueueSettings that
 partition leaders use. A *declared* queue, which DeclareQueue has created, also has RabbitMQ's
 settings in a nested QueueConfig, from which its QueueRules come. A stream subscription shares the
-STREAM_CONTROL_FIELDS with queues, and they are read from its QueueSettings too.
+FAILURE_FIELDS and a pause with queues. Its QueueSettings give that pause and its dead-letter topic.
 """
 
 from __future__ import annotations
@@ -54,12 +54,15 @@ RETRY_DELAY_MS_LONGEST = 60_000  # the default of `retry_delay_ms_max`
 
 # The defaults that do not depend on other settings, by kind of subscription.
 _DEFAULTS: dict[int, dict[str, int]] = {
-    pb.SUBSCRIPTION_KIND_STREAM: {"revoke_timeout_ms": REVOKE_TIMEOUT_MS, "idle_expiry_ms": 0},
+    pb.SUBSCRIPTION_KIND_STREAM: {
+        "revoke_timeout_ms": REVOKE_TIMEOUT_MS,
+        "idle_expiry_ms": 0,
+        "retry_delay_ms": 1_000,
+    },
     pb.SUBSCRIPTION_KIND_QUEUE: {
         "idle_expiry_ms": 0,
         "lease_ms": 0,
         "retry_delay_ms": 1_000,
-        "retry_delay_ms_max": RETRY_DELAY_MS_LONGEST,
         "leased_records_max": 100_000,
     },
 }
@@ -98,8 +101,7 @@ _OFF_WHEN_EMPTY = (
 
 
 DECLARED_FIELDS = ("declared", "policy")  # Only DeclareQueue sets these.
-FAILURE_FIELDS = ("failed_attempts_max", "dead_letter_topic")
-STREAM_CONTROL_FIELDS = (*FAILURE_FIELDS, *PAUSE_FIELDS)
+FAILURE_FIELDS = "failed_attempts_max", "dead_letter_topic", "retry_delay_ms", "retry_delay_ms_max"
 
 
 @dataclass(frozen=True, slots=True)
@@ -281,8 +283,9 @@ _DERIVED_FIELDS = (
     "former_name",
 )
 _QUEUE_FIELDS = tuple(f.name for f in fields(QueueSettings) if f.name not in _DERIVED_FIELDS)
+_STREAM_FIELDS = ("revoke_timeout_ms", "idle_expiry_ms")
 _FIELDS = {
-    pb.SUBSCRIPTION_KIND_STREAM: ("revoke_timeout_ms", "idle_expiry_ms", *STREAM_CONTROL_FIELDS),
+    pb.SUBSCRIPTION_KIND_STREAM: (*_STREAM_FIELDS, *FAILURE_FIELDS, *PAUSE_FIELDS),
     pb.SUBSCRIPTION_KIND_QUEUE: (*_QUEUE_FIELDS, *DECLARED_FIELDS, *CONTROL_FIELDS),
 }
 
@@ -423,9 +426,12 @@ def with_defaults(kind: int, settings: bytes) -> pb.SubscriptionConfig:
     for name, value in _DEFAULTS[kind].items():
         if not config.HasField(name):
             setattr(config, name, value)
-    has_limit = kind == pb.SUBSCRIPTION_KIND_QUEUE or config.dead_letter_topic
-    if has_limit and not config.HasField("failed_attempts_max"):
+    may_give_up = kind == pb.SUBSCRIPTION_KIND_QUEUE or config.dead_letter_topic
+    if may_give_up and not config.HasField("failed_attempts_max"):
         config.failed_attempts_max = _default_attempts_max(config)
+    if not config.HasField("retry_delay_ms_max"):
+        # A stream without a dead-letter topic waits for the record, so its delay does not grow.
+        config.retry_delay_ms_max = RETRY_DELAY_MS_LONGEST if may_give_up else config.retry_delay_ms
     return config
 
 
