@@ -52,7 +52,11 @@ async def test_a_subscription_begins_where_it_was_created_whenever_it_is_first_r
     assert made.subscription.topic == "default/t"
     assert made.subscription.topic_id == topic.topic_id
     assert made.subscription.config == pb.SubscriptionConfig(
-        kind=pb.SUBSCRIPTION_KIND_STREAM, revoke_timeout_ms=10_000, idle_expiry_ms=0, retry_delay_ms=1_000, retry_delay_ms_max=1_000
+        kind=pb.SUBSCRIPTION_KIND_STREAM,
+        revoke_timeout_ms=10_000,
+        idle_expiry_ms=0,
+        retry_delay_ms=1_000,
+        retry_delay_ms_max=1_000,
     )
     await subscribe(cluster, 1, "first", StartPosition(earliest={}))
     await subscribe(cluster, 3, "between", StartPosition(time_ms=between_ms))
