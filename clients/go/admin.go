@@ -25,9 +25,18 @@ func StreamConfig() *pb.SubscriptionConfig {
 
 // CreateTopic creates a topic. A nil config selects the defaults. It succeeds if the topic exists with equal settings.
 func (c *Client) CreateTopic(ctx context.Context, topic string, config *pb.TopicConfig) (*pb.TopicInfo, error) {
-	reply, err := c.cluster.admin.CreateTopic(ctx, &pb.CreateTopicRequest{Name: topic, Config: config})
+	return c.createTopic(ctx, &pb.CreateTopicRequest{Name: topic, Config: config})
+}
+
+// DeclareTopic is like [Client.CreateTopic], but returns an existing topic as it is, and then needs only some right on it.
+func (c *Client) DeclareTopic(ctx context.Context, topic string, config *pb.TopicConfig) (*pb.TopicInfo, error) {
+	return c.createTopic(ctx, &pb.CreateTopicRequest{Name: topic, Config: config, KeepExisting: true})
+}
+
+func (c *Client) createTopic(ctx context.Context, request *pb.CreateTopicRequest) (*pb.TopicInfo, error) {
+	reply, err := c.cluster.admin.CreateTopic(ctx, request)
 	if err == nil {
-		c.cluster.setCreated(topic, true)
+		c.cluster.setCreated(request.Name, true)
 	}
 	return reply.GetTopic(), err
 }
@@ -83,10 +92,20 @@ func (c *Client) DeleteTopic(ctx context.Context, topic string) error {
 // means [Latest], or [Earliest] for the first subscription of a topic that deletes consumed records. It succeeds if the
 // subscription exists with equal settings.
 func (c *Client) CreateSubscription(ctx context.Context, topic, name string, config *pb.SubscriptionConfig, start Start) (*pb.SubscriptionInfo, error) {
+	return c.createSubscription(ctx, &pb.CreateSubscriptionRequest{Topic: topic, Name: name, Config: config}, start)
+}
+
+// DeclareSubscription is like [Client.CreateSubscription], but returns an existing subscription as it is, and then needs
+// only some right on it. It fails with [ErrAlreadyExists] if config differs in a setting that cannot be altered.
+func (c *Client) DeclareSubscription(ctx context.Context, topic, name string, config *pb.SubscriptionConfig, start Start) (*pb.SubscriptionInfo, error) {
+	return c.createSubscription(ctx, &pb.CreateSubscriptionRequest{Topic: topic, Name: name, Config: config, KeepExisting: true}, start)
+}
+
+func (c *Client) createSubscription(ctx context.Context, request *pb.CreateSubscriptionRequest, start Start) (*pb.SubscriptionInfo, error) {
 	if start.err != nil {
 		return nil, start.err
 	}
-	request := &pb.CreateSubscriptionRequest{Topic: topic, Name: name, Config: config, Start: start.position}
+	request.Start = start.position
 	reply, err := c.cluster.admin.CreateSubscription(ctx, request)
 	return reply.GetSubscription(), err
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"maps"
-	"os"
 	"slices"
 	"strings"
 	"sync"
@@ -19,9 +18,14 @@ const connectTimeout = 10 * time.Second
 //
 // Its calls retry where that is safe, until the deadline of their context, or for 30 seconds if there is none.
 type Client struct {
-	cluster *cluster
-	owners  transactionOwners
-	limits  batchLimits
+	cluster   *cluster
+	owners    transactionOwners
+	limits    batchLimits
+	codec     Codec
+	telemetry Telemetry // It is nil unless the program has asked for it.
+	senders   sharedEndpoints[*Producer]
+	replies   sharedEndpoints[*replyReader]
+	monitor   monitor
 
 	mu        sync.Mutex
 	endpoints map[any]shutdownFunc // The open producers, readers, consumers and transactions.
@@ -34,7 +38,7 @@ type shutdownFunc func(context.Context) error
 // is none.
 func Connect(ctx context.Context, options *Options) (*Client, error) {
 	o := valueOf(options)
-	if err := o.resolve(os.Getenv); err != nil {
+	if err := o.resolve(o.getenv); err != nil {
 		return nil, err
 	}
 	s, err := newSecurity(o)
@@ -48,7 +52,9 @@ func Connect(ctx context.Context, options *Options) (*Client, error) {
 		c.close()
 		return nil, connectError(err, o.Servers)
 	}
-	return &Client{cluster: c, endpoints: map[any]shutdownFunc{}}, nil
+	client := &Client{cluster: c, codec: o.Codec, telemetry: o.Telemetry, endpoints: map[any]shutdownFunc{}}
+	client.senders.open, client.replies.open = client.openSharedProducer, client.openReplyReader
+	return client, nil
 }
 
 func connectError(err error, servers []string) error {

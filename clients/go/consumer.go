@@ -94,6 +94,7 @@ type Consumer struct {
 	partitions          int
 	lease               time.Duration // It is zero if leases need no extension.
 	log                 *slog.Logger
+	telemetry           Telemetry       // It may be nil.
 	ctx                 context.Context // It ends with the consumer.
 	cancel              context.CancelFunc
 	done                chan struct{}
@@ -106,6 +107,7 @@ type Consumer struct {
 	window      *adaptiveWindow // It is nil if the window is fixed.
 	session     session
 	losses      lossReporter
+	outage      outage
 	phase       consumerPhase
 	failure     *Error // The reason why the consumer ended on its own.
 
@@ -137,6 +139,7 @@ func (c *Client) NewConsumer(ctx context.Context, topic, subscription string, op
 	}
 	consumer := newConsumer(topic, subscription, o, config, c.cluster.log)
 	consumer.client, consumer.partitions = c, int(metadata.PartitionCount)
+	consumer.telemetry = c.telemetry
 	err = c.register(consumer, consumer.Shutdown, func() {
 		consumer.ctx, consumer.cancel = context.WithCancel(c.cluster.ctx)
 		go consumer.run(c.cluster.pickFor(metadata))
@@ -245,7 +248,13 @@ func (c *Consumer) update(change func()) {
 //
 // Receiving can continue after an [*Error] that reports a record that is too large or damaged, or 30 seconds without a
 // connection or any leader. An error that has ended the consumer is returned again by every call.
-func (c *Consumer) Receive(ctx context.Context) (*Delivery, error) { return c.receive(ctx, 1) }
+func (c *Consumer) Receive(ctx context.Context) (*Delivery, error) {
+	d, err := c.receive(ctx, 1)
+	if err == nil && c.telemetry != nil {
+		c.telemetry.Received(ctx, c.subscription, &d.Record)
+	}
+	return d, err
+}
 
 // All returns an iterator over the results of [Consumer.Receive]. It ends after [Consumer.Stop], or after yielding
 // the error of ctx or one that has ended the consumer.

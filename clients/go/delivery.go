@@ -23,17 +23,18 @@ type Delivery struct {
 	FailedAttempts int
 
 	// The consumer's mutex guards the fields below, which the program's changes to Record do not affect.
-	consumer  *Consumer
-	lease     *lease
-	offset    int64
-	state     deliveryState
-	isInDoubt bool               // A settlement may have counted although it was not confirmed.
-	rejection *Error             // The node refused the program's settlement.
-	takenAt   time.Time          // When the program received it.
-	deadline  time.Time          // When its lease ends, at the earliest.
-	extension *pb.Settlement     // The latest extension, until it is confirmed.
-	pledgedTo *transactionInputs // The transaction that settles it.
-	timer     *time.Timer        // It delays the redelivery of a stream's record.
+	consumer   *Consumer
+	lease      *lease
+	offset     int64
+	state      deliveryState
+	isInDoubt  bool               // A settlement may have counted although it was not confirmed.
+	settlement *pb.Settlement     // The program's, for telemetry.
+	rejection  *Error             // The node refused the program's settlement.
+	takenAt    time.Time          // When the program received it.
+	deadline   time.Time          // When its lease ends, at the earliest.
+	extension  *pb.Settlement     // The latest extension, until it is confirmed.
+	pledgedTo  *transactionInputs // The transaction that settles it.
+	timer      *time.Timer        // It delays the redelivery of a stream's record.
 }
 
 // A deliveryState only moves forward.
@@ -165,7 +166,7 @@ func (d *Delivery) settle(action *pb.Settlement) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if d.state == taken && d.pledgedTo == nil {
-		c.isActive = true
+		c.isActive, d.settlement = true, action
 		c.settle(d, action)
 	}
 }

@@ -1,6 +1,7 @@
 // Package quorumq is the Go client of the quorumq message broker.
 //
-// [Connect] returns a [Client], which administers topics and subscriptions and opens the three kinds of endpoint:
+// [Connect] returns a [Client], which sends values with [Client.Send] and [Client.Request]. A [Runner] passes them to the
+// typed handlers of a service. The client also administers topics and subscriptions, and opens three kinds of endpoint:
 //
 //   - A [Producer] sends records to a topic, exactly once and in order.
 //   - A [Reader] reads any range of a topic and keeps no state in the cluster.

@@ -40,6 +40,8 @@ const (
 	ErrPermissionDenied   Class = "PermissionDenied"   // The caller lacks a right.
 	ErrCorrupt            Class = "Corrupt"            // Stored bytes are damaged.
 	ErrInternal           Class = "Internal"           // A node has a bug.
+	ErrHandlerFailed      Class = "HandlerFailed"      // The responder to a request has reported an error.
+	ErrInvalidBody        Class = "InvalidBody"        // A body does not fit the type that the program asked for.
 )
 
 // Error returns the name of the class.
@@ -74,7 +76,8 @@ func (e *Error) Error() string { return "quorumq: " + e.summary() }
 // Is reports whether target is the class of the error.
 func (e *Error) Is(target error) bool { return target == e.Class }
 
-// Unwrap returns [context.DeadlineExceeded] if the library stopped retrying for lack of time.
+// Unwrap returns [context.DeadlineExceeded] if the library stopped retrying for lack of time, and for
+// [ErrInvalidBody] the error of the codec or of Validate.
 func (e *Error) Unwrap() error { return e.cause }
 
 func (e *Error) summary() string { return e.Reason + ": " + e.Message }
@@ -148,6 +151,8 @@ var classByReason = func() map[string]Class {
 		ErrPermissionDenied:  "PERMISSION_DENIED",
 		ErrCorrupt:           "CORRUPT",
 		ErrInternal:          "INTERNAL",
+		ErrHandlerFailed:     "HANDLER_FAILED",
+		ErrInvalidBody:       "INVALID_BODY",
 	} {
 		for reason := range strings.FieldsSeq(reasons) {
 			classes[reason] = class

@@ -3,11 +3,11 @@ package quorumq
 import (
 	"context"
 	"errors"
-	"fmt"
 	"io"
-	"runtime/debug"
 	"sync"
 )
+
+var errHandlerExited = errors.New("the handler exited its goroutine")
 
 // A Handler processes one record. Unless it settles the record itself, returning nil acknowledges the record, and an
 // error or a panic retries it. Its context ends after [ConsumerOptions.MaxProcessing], or when the consumer has ended.
@@ -23,8 +23,16 @@ func (c *Consumer) Run(ctx context.Context, concurrency int, handler Handler) er
 	if concurrency < 1 || handler == nil {
 		return invalid("Run needs a handler and a concurrency of at least 1")
 	}
+	return c.serve(ctx, context.WithoutCancel(ctx), concurrency, handler)
+}
+
+// serve is [Consumer.Run] with a context from which those of the handlers are derived.
+func (c *Consumer) serve(ctx, handlerCtx context.Context, concurrency int, handler Handler) error {
+	if c.telemetry != nil {
+		handler = c.observedHandler(handler)
+	}
 	defer context.AfterFunc(ctx, c.Stop)()
-	handlerCtx, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	handlerCtx, cancel := context.WithCancel(handlerCtx)
 	defer cancel()
 	defer context.AfterFunc(c.ctx, cancel)()
 	p := &handlerPool{
@@ -111,20 +119,20 @@ func (p *handlerPool) handle(d *Delivery) {
 	}
 	ctx, cancel := context.WithTimeout(p.ctx, c.options.MaxProcessing)
 	defer cancel()
-	err := errors.New("the handler exited its goroutine")
+	err := errHandlerExited
 	defer func() {
-		var stack []any
-		if cause := recover(); cause != nil {
-			err, stack = fmt.Errorf("panic: %v", cause), []any{"stack", string(debug.Stack())}
-		}
 		if err == nil {
 			d.Ack()
 			return
 		}
+		var stack []any
+		if cause, ok := errors.AsType[*panicError](err); ok {
+			stack = []any{"stack", cause.stack}
+		}
 		c.log.With(stack...).Error("The handler failed", "partition", d.Partition, "offset", d.Offset, "error", err)
 		d.Retry(err.Error())
 	}()
-	err = p.handler(ctx, d)
+	err = protect(func() error { return p.handler(ctx, d) })
 }
 
 // mayStart checks a record again, because it may have waited behind others with its key.

@@ -21,6 +21,9 @@ type Message struct {
 	Key []byte
 	// Value is the body. Nil means null, which differs from empty.
 	Value []byte
+	// Body is an alternative to Value for any value of the program. Bytes are sent as they are, a string as UTF-8, a nil
+	// pointer as null, and anything else as the client's [Codec] encodes it, by default as JSON.
+	Body any
 	// Headers has at most 1,000 entries.
 	Headers Headers
 	// Partition overrides the choice by key, as in new(0).

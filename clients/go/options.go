@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"net"
 	"net/netip"
+	"os"
 	"strconv"
 	"strings"
 )
@@ -22,6 +23,12 @@ type Options struct {
 	Servers []string
 	// Logger receives the library's warnings. The default is [slog.Default].
 	Logger *slog.Logger
+	// Codec converts the values of [Message.Body], [Client.Decode] and handlers. The default is [JSONCodec].
+	Codec Codec
+	// Telemetry observes the records; see [quorumq.io/client/otelquorumq]. The default is none.
+	Telemetry Telemetry
+	// Environment, unless it is nil, is used instead of the environment variables of the process.
+	Environment map[string]string
 
 	// TLS turns TLS on or off (QUORUMQ_TLS). By default, any of the five options below turns it on.
 	TLS TLSMode
@@ -71,9 +78,19 @@ func (Secret) Format(f fmt.State, _ rune) { io.WriteString(f, "[redacted]") }
 // MarshalText implements [encoding.TextMarshaler] and returns a placeholder.
 func (s Secret) MarshalText() ([]byte, error) { return fmt.Append(nil, s), nil }
 
+func (o *Options) getenv(name string) string {
+	if o.Environment != nil {
+		return o.Environment[name]
+	}
+	return os.Getenv(name)
+}
+
 // resolve fills in the environment and the defaults, and validates the result.
 func (o *Options) resolve(getenv func(string) string) error {
 	o.Logger = cmp.Or(o.Logger, slog.Default())
+	if o.Codec == nil {
+		o.Codec = JSONCodec{}
+	}
 	if err := o.resolveServers(getenv); err != nil {
 		return err
 	}

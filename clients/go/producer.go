@@ -45,6 +45,8 @@ type ProducerOptions struct {
 	DeliveryTimeout time.Duration
 	// KafkaKeyHash chooses the partition of a key as Kafka's Java client does, if the topic does not set key_hash.
 	KafkaKeyHash bool
+
+	isShared bool // The producer serves [Client.Send], which itself reports to the program and the telemetry.
 }
 
 func (o *ProducerOptions) resolve() error {
@@ -74,6 +76,7 @@ type Producer struct {
 	options       ProducerOptions
 	keyHash       pb.KeyHash // It places keys while the topic sets no hash.
 	lastSequences map[int]int64
+	observer      *sendObserver   // It is nil without telemetry.
 	ctx           context.Context // It ends the goroutines in background.
 	cancel        context.CancelFunc
 	background    sync.WaitGroup
@@ -112,6 +115,9 @@ func (c *Client) NewProducer(ctx context.Context, topic string, options *Produce
 	p := &Producer{
 		client: c, name: topic, options: o, lastSequences: map[int]int64{},
 		dedupQueues: map[int]*sendQueue{}, streams: map[*node]*produceStream{},
+	}
+	if c.telemetry != nil && !o.isShared {
+		p.observer = newSendObserver(c.telemetry, topic)
 	}
 	if p.keyHash, err = p.chooseKeyHash(ctx, metadata); err != nil {
 		return nil, err
@@ -174,6 +180,16 @@ func (p *Producer) LastSequences() map[int]int64 { return maps.Clone(p.lastSeque
 // Send copies a message into the buffer, and waits only while that is full. An error means that the message was not
 // accepted. The result need not be awaited, because [Producer.Flush] and [Producer.Close] report failures too.
 func (p *Producer) Send(ctx context.Context, m Message) (Result, error) {
+	if p.observer != nil {
+		return p.observer.observe(ctx, m, func(m Message) (Result, error) { return p.send(ctx, &m) })
+	}
+	return p.send(ctx, &m)
+}
+
+func (p *Producer) send(ctx context.Context, m *Message) (Result, error) {
+	if err := m.convertBody(p.client.codec); err != nil {
+		return Result{}, err
+	}
 	record, err := m.encode()
 	if err = cmp.Or(err, ctx.Err()); err != nil {
 		return Result{}, err
@@ -181,7 +197,7 @@ func (p *Producer) Send(ctx context.Context, m Message) (Result, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for {
-		result, err := p.accept(&m, &record)
+		result, err := p.accept(m, &record)
 		if err == nil || err.Reason != "BUFFER_FULL" {
 			return result, err.orNil()
 		}
@@ -193,13 +209,23 @@ func (p *Producer) Send(ctx context.Context, m Message) (Result, error) {
 
 // TrySend is like [Producer.Send], but fails with the reason BUFFER_FULL instead of waiting.
 func (p *Producer) TrySend(m Message) (Result, error) {
+	if p.observer != nil {
+		return p.observer.observe(context.Background(), m, func(m Message) (Result, error) { return p.trySend(&m) })
+	}
+	return p.trySend(&m)
+}
+
+func (p *Producer) trySend(m *Message) (Result, error) {
+	if err := m.convertBody(p.client.codec); err != nil {
+		return Result{}, err
+	}
 	record, err := m.encode()
 	if err != nil {
 		return Result{}, err
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	result, refusal := p.accept(&m, &record)
+	result, refusal := p.accept(m, &record)
 	return result, refusal.orNil()
 }
 
@@ -394,7 +420,12 @@ func (p *Producer) Shutdown(ctx context.Context) error {
 	p.stop(closed)
 	p.mu.Unlock()
 	p.background.Wait()
-	p.client.unregister(p)
+	if p.observer != nil {
+		p.observer.wait()
+	}
+	if p.client.unregister(p); p.options.isShared {
+		return nil
+	}
 	records, err := p.takeFailures()
 	if records > 0 {
 		message := fmt.Sprintf("%d record(s) sent to %s were not acknowledged and may be lost", records, p.name)

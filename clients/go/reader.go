@@ -24,16 +24,19 @@ type ReaderOptions struct {
 	StopAtEnd bool
 	// MaxMessageBytes limits the size of a record, from 64 KiB to 64 MiB. The default, 20 MiB, fits every record.
 	MaxMessageBytes int
+
+	isShared bool // The reader serves [Client.Request], so the program does not get its records.
 }
 
 // A Reader reads the records of each partition in order, without gaps or repeats. Only one goroutine at a time may
 // take records, but any may call the other methods.
 type Reader struct {
-	client  *Client
-	topic   string
-	fetcher *fetcher
-	cancel  context.CancelFunc
-	done    chan struct{}
+	client    *Client
+	topic     string
+	fetcher   *fetcher
+	cancel    context.CancelFunc
+	done      chan struct{}
+	telemetry Telemetry // It may be nil.
 
 	mu        sync.Mutex
 	positions map[int]int64
@@ -67,6 +70,9 @@ func (c *Client) NewReader(ctx context.Context, topic string, options *ReaderOpt
 		f.partitions, f.passed = int(metadata.PartitionCount), map[int]int64{}
 	}
 	r := &Reader{client: c, topic: topic, fetcher: f, done: make(chan struct{})}
+	if !o.isShared {
+		r.telemetry = c.telemetry
+	}
 	r.positions, r.skipped = maps.Clone(f.next), map[int]int64{}
 	err = c.register(r, func(context.Context) error { return r.Close() }, func() {
 		f.ctx, r.cancel = context.WithCancel(c.cluster.ctx)
@@ -158,6 +164,9 @@ func (r *Reader) Next(ctx context.Context) (*Record, error) {
 			return nil, err
 		}
 		if record := r.take(); record != nil {
+			if r.telemetry != nil {
+				r.telemetry.Received(ctx, "", record)
+			}
 			return record, nil
 		}
 		select {

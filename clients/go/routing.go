@@ -18,11 +18,15 @@ const AllNamespaces = "*"
 // Their names may contain any character, which is why the namespace is not part of them.
 type Routing struct {
 	cluster   *cluster
+	codec     Codec
+	telemetry Telemetry
 	namespace string
 }
 
 // Routing returns the routing calls for a namespace. The empty name means "default".
-func (c *Client) Routing(namespace string) Routing { return Routing{c.cluster, namespace} }
+func (c *Client) Routing(namespace string) Routing {
+	return Routing{c.cluster, c.codec, c.telemetry, namespace}
+}
 
 // ExchangeConfig returns the settings of a durable exchange, to which others can be added.
 func ExchangeConfig(kind pb.ExchangeType) *pb.ExchangeConfig {
@@ -42,12 +46,14 @@ func ExchangeBinding(source, exchange, routingKey string) *pb.Binding {
 // BindingArguments converts headers to the Arguments of a binding from a headers exchange.
 func BindingArguments(headers ...Header) ([]*pb.Header, error) { return encodeHeaders(headers) }
 
-// DeclareExchange creates an exchange, unless it exists with equal settings. A nil config selects a durable direct one.
+// DeclareExchange creates an exchange if it is missing. A nil config selects a durable direct one. It fails with
+// [ErrAlreadyExists] if the exchange has other settings.
 func (r Routing) DeclareExchange(ctx context.Context, name string, config *pb.ExchangeConfig) (*pb.DeclareExchangeResponse, error) {
 	if config == nil {
 		config = ExchangeConfig(pb.ExchangeType_EXCHANGE_TYPE_DIRECT)
 	}
-	return r.cluster.routing.DeclareExchange(ctx, &pb.DeclareExchangeRequest{Name: name, Namespace: r.namespace, Config: config})
+	request := &pb.DeclareExchangeRequest{Name: name, Namespace: r.namespace, Config: config, KeepExisting: true}
+	return r.cluster.routing.DeclareExchange(ctx, request)
 }
 
 // GetExchange describes an exchange.
@@ -75,8 +81,8 @@ func (r Routing) DeleteExchange(ctx context.Context, name string, ifUnused bool)
 	return reply.GetExisted(), err
 }
 
-// DeclareQueue creates a named queue, unless it exists with equal settings. A nil config selects a durable queue
-// without limits. A policy replaces the overriding settings that declarations may omit; nil keeps them.
+// DeclareQueue creates a named queue if it is missing, and keeps the settings of an existing one. A nil config selects a
+// durable queue without limits. A policy replaces the overriding settings that declarations may omit; nil keeps them.
 //
 // To consume the queue, pass the Topic and Subscription of the reply's Queue to [Client.NewConsumer].
 func (r Routing) DeclareQueue(ctx context.Context, name string, config, policy *pb.QueueConfig) (*pb.DeclareQueueResponse, error) {
@@ -103,7 +109,7 @@ func (r Routing) DeclareQueueWith(ctx context.Context, name string, options *Dec
 	if o.Config == nil {
 		o.Config = &pb.QueueConfig{Durable: true}
 	}
-	request := &pb.DeclareQueueRequest{Name: name, Namespace: r.namespace, Config: o.Config, Policy: o.Policy}
+	request := &pb.DeclareQueueRequest{Name: name, Namespace: r.namespace, Config: o.Config, Policy: o.Policy, KeepExisting: true}
 	if o.Partitions > 0 {
 		request.Partitions = new(uint32(o.Partitions))
 	}
@@ -223,9 +229,16 @@ func (r Routing) Publish(ctx context.Context, exchange string, m Message) (Publi
 // PublishMany publishes up to 1,000 messages in order, and returns a result for each, whose Err the caller must check.
 // It repeats a call whose outcome is unknown only if every message has a DedupID.
 func (r Routing) PublishMany(ctx context.Context, exchange string, messages []Message) ([]PublishResult, error) {
+	if r.telemetry != nil {
+		return r.observePublish(ctx, exchange, messages)
+	}
+	return r.publish(ctx, exchange, messages)
+}
+
+func (r Routing) publish(ctx context.Context, exchange string, messages []Message) ([]PublishResult, error) {
 	request := &pb.PublishRequest{Namespace: r.namespace, Exchange: exchange}
 	for _, m := range messages {
-		record, err := m.routed()
+		record, err := m.routed(r.codec)
 		if err != nil {
 			return nil, err
 		}
@@ -258,15 +271,18 @@ func lacksDedupID(request *pb.PublishRequest) bool {
 }
 
 // routed converts a message for an exchange, which has no partitions.
-func (m *Message) routed() (*pb.Record, error) {
+func (m *Message) routed(codec Codec) (*pb.Record, error) {
 	if m.Partition != nil {
 		return nil, invalid("a message for an exchange or a named queue has no Partition")
 	}
-	return m.record()
+	return m.record(codec)
 }
 
 // record returns the message in protocol form. It shares no memory with the message.
-func (m *Message) record() (*pb.Record, error) {
+func (m *Message) record(codec Codec) (*pb.Record, error) {
+	if err := m.convertBody(codec); err != nil {
+		return nil, err
+	}
 	rest, err := m.encodeRest()
 	if err != nil {
 		return nil, err

@@ -12,12 +12,15 @@ import (
 // Schedules manages the schedules of one namespace, which publish a message later or repeatedly.
 type Schedules struct {
 	cluster   *cluster
+	codec     Codec
 	namespace string
 }
 
 // Schedules returns the schedule calls for a namespace. The empty name means the namespace of a full topic name, if the
 // call has one, and otherwise "default". With [AllNamespaces], only listing works.
-func (c *Client) Schedules(namespace string) Schedules { return Schedules{c.cluster, namespace} }
+func (c *Client) Schedules(namespace string) Schedules {
+	return Schedules{c.cluster, c.codec, namespace}
+}
 
 // A Schedule publishes a message after Delay, and then every Period. Durations are rounded up to milliseconds.
 type Schedule struct {
@@ -51,7 +54,7 @@ func (s Schedules) Create(ctx context.Context, schedule Schedule) (*pb.CreateSch
 	if err := schedule.validate(); err != nil {
 		return nil, err
 	}
-	record, err := schedule.Message.record()
+	record, err := schedule.Message.record(s.codec)
 	if err != nil {
 		return nil, err
 	}

@@ -225,6 +225,7 @@ func (c consumeStream) handle(a *attempt, response *pb.ConsumeResponse) {
 		}
 		switch event := response.Event.(type) {
 		case *pb.ConsumeResponse_Delivery:
+			c.outage = outage{}
 			if c.isQueue {
 				c.takeLease(event.Delivery, batch, damage, now)
 			} else {
@@ -258,6 +259,7 @@ func (c consumeStream) handle(a *attempt, response *pb.ConsumeResponse) {
 func (c consumeStream) opened(opened *pb.Opened, now time.Time) {
 	c.session.opened, c.session.id, c.session.cause = opened, opened.SessionId, nil
 	c.session.synchronize(opened.SentAtMs, now)
+	c.outage.noteOpened(opened, now)
 	c.phase = max(c.phase, running)
 	c.available.broadcast()
 }
@@ -274,6 +276,7 @@ func (c consumeStream) noteStatus(a *attempt, status *pb.PartitionStatus) {
 		}
 		return true
 	})
+	c.outage.noteLeaders(len(s.leaders.leaderless) < c.partitions, time.Now())
 	// The patience exceeds the interval once the earlier streams of this outage have lasted that long together.
 	if now := len(s.leaders.leaderless); now > before && now == c.partitions && s.leaders.patience > outageReportInterval {
 		c.putError(newError("NO_LEADER", "no partition of %s has a leader", c.topic))
@@ -288,6 +291,7 @@ func (c consumeStream) noteStatus(a *attempt, status *pb.PartitionStatus) {
 func (c consumeStream) interrupted(err *Error) (reopen bool) {
 	c.update(func() {
 		c.session.cause = likelierCause(c.session.cause, err)
+		c.outage.note(err, time.Now())
 		switch {
 		case err.Reason == "SESSION_REPLACED":
 			// Nobody else knows the id, so an older stream of this consumer came back. Resuming ends it for good.

@@ -65,6 +65,7 @@ type Transaction struct {
 	inputs   transactionInputs
 	steps    uint32 // The number of steps that were begun.
 	id       string
+	sendEnds []func(SendOutcome) // They report the outcome to the client's telemetry.
 	hasEnded bool
 	failure  *Error // It is nil while the transaction is open, and after its commit.
 }
@@ -119,7 +120,11 @@ func (t *Transaction) ID() string {
 // Send adds a copy of a message for a topic. The message cannot have a DedupID. Send waits only when 1 MiB is buffered,
 // until that is stored.
 func (t *Transaction) Send(ctx context.Context, topic string, m Message) error {
-	record, err := withoutDedupID(m.record())
+	return t.observe(ctx, topic, m, func(m Message) error { return t.send(ctx, topic, m) })
+}
+
+func (t *Transaction) send(ctx context.Context, topic string, m Message) error {
+	record, err := withoutDedupID(m.record(t.client.codec))
 	if err != nil {
 		return err
 	}
@@ -132,7 +137,11 @@ func (t *Transaction) Send(ctx context.Context, topic string, m Message) error {
 // Publish is like [Transaction.Send] for an exchange, with the message's Subject as the routing key. The exchange ""
 // routes to the queue that the Subject names.
 func (t *Transaction) Publish(ctx context.Context, exchange string, m Message) error {
-	record, err := withoutDedupID(m.routed())
+	return t.observe(ctx, exchangeDestination(exchange, &m), m, func(m Message) error { return t.publish(ctx, exchange, m) })
+}
+
+func (t *Transaction) publish(ctx context.Context, exchange string, m Message) error {
+	record, err := withoutDedupID(m.routed(t.client.codec))
 	if err != nil {
 		return err
 	}
@@ -448,6 +457,7 @@ func (t *Transaction) end(failure *Error, lingers bool) {
 	t.hasEnded, t.failure = true, failure
 	t.buffer, t.inputs = stepBuffer{}, transactionInputs{}
 	t.announce.Stop()
+	t.reportSends()
 	t.client.unregister(t)
 	t.client.owners.release(t.owner, failure, lingers)
 	close(t.resolved)

@@ -14,7 +14,30 @@ func (c *command) benchMessage() quorumq.Message {
 }
 
 func benchProduce(ctx context.Context, c *command) (any, error) {
-	producer, message, began := producers.get(c.Producer), c.benchMessage(), time.Now()
+	return c.produceRepeatedly(ctx, c.benchMessage())
+}
+
+func benchProduceValues(ctx context.Context, c *command) (any, error) {
+	return c.produceRepeatedly(ctx, quorumq.Message{Body: bodyTypes[c.Type].sample(c.ValueBytes)})
+}
+
+func benchHandle(ctx context.Context, c *command) (any, error) {
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+	runner, left, began := &quorumq.Runner{Client: c.client()}, decode[int](c.Records), time.Now()
+	spec := handlerSpec{Topic: c.Topic, Subscription: c.Subscription}
+	bodyTypes[c.Type].register(runner, spec, func(context.Context, any, *quorumq.Delivery) (any, error) {
+		if left--; left == 0 {
+			stop()
+		}
+		return nil, nil
+	})
+	err := runner.Run(ctx)
+	return object{"seconds": time.Since(began).Seconds()}, err
+}
+
+func (c *command) produceRepeatedly(ctx context.Context, message quorumq.Message) (any, error) {
+	producer, began := producers.get(c.Producer), time.Now()
 	for range decode[int](c.Records) {
 		if _, err := producer.Send(ctx, message); err != nil {
 			return nil, err

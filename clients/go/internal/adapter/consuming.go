@@ -12,7 +12,7 @@ import (
 var (
 	lastToken  atomic.Int64
 	deliveries registry[int64, *quorumq.Delivery]
-	handlers   registry[int64, chan error]
+	handlers   registry[int64, chan *command]
 )
 
 func openReader(ctx context.Context, c *command) (any, error) {
@@ -79,24 +79,35 @@ func receive(ctx context.Context, c *command) (any, error) {
 
 func run(ctx context.Context, c *command) (any, error) {
 	return nil, consumers.get(c.Consumer).Run(ctx, c.Concurrency, func(ctx context.Context, d *quorumq.Delivery) error {
-		token, finished := lastToken.Add(1), make(chan error, 1)
-		handlers.put(token, finished)
-		emit(object{"event": "handle", "consumer": c.Consumer, "record": leasedJSON(d, token)})
-		select {
-		case err := <-finished:
-			return err
-		case <-ctx.Done():
-			return ctx.Err()
-		}
+		_, err := awaitFinish(ctx, object{"consumer": c.Consumer}, d, nil)
+		return err
 	})
 }
 
-func finishHandler(_ context.Context, c *command) (any, error) {
-	var failure error
-	if c.Failure != nil {
-		failure = errors.New(*c.Failure)
+// awaitFinish is the body of every handler. It announces the record, and does what handler.finish says.
+func awaitFinish(ctx context.Context, event object, d *quorumq.Delivery, client *quorumq.Client) (reply any, _ error) {
+	token, finished := lastToken.Add(1), make(chan *command, 1)
+	handlers.put(token, finished)
+	event["event"], event["record"] = "handle", leasedJSON(d, token)
+	emit(event)
+	select {
+	case c := <-finished:
+		if c.Forward != nil {
+			if err := c.Forward.send(ctx, client, d); err != nil {
+				return nil, err
+			}
+		}
+		if c.Failure != nil {
+			return nil, errors.New(*c.Failure)
+		}
+		return c.Reply.value(), nil
+	case <-ctx.Done():
+		return nil, ctx.Err()
 	}
-	handlers.get(decode[int64](c.Token)) <- failure
+}
+
+func finishHandler(_ context.Context, c *command) (any, error) {
+	handlers.get(decode[int64](c.Token)) <- c
 	return nil, nil
 }
 

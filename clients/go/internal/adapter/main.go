@@ -36,6 +36,7 @@ func main() {
 	maps.Copy(operations, routingOperations)
 	maps.Copy(operations, scheduleOperations)
 	maps.Copy(operations, transactionOperations)
+	maps.Copy(operations, serviceOperations)
 	input := json.NewDecoder(bufio.NewReader(os.Stdin))
 	for {
 		c := new(command)

@@ -101,11 +101,13 @@ var operations = map[string]operation{
 		return nil, consumers.get(c.Consumer).Close()
 	},
 
-	"bench.produce": benchProduce,
-	"bench.latency": benchLatency,
-	"bench.drain":   benchDrain,
-	"bench.fill":    benchFill,
-	"bench.memory":  benchMemory,
+	"bench.produce":        benchProduce,
+	"bench.produce_values": benchProduceValues,
+	"bench.handle":         benchHandle,
+	"bench.latency":        benchLatency,
+	"bench.drain":          benchDrain,
+	"bench.fill":           benchFill,
+	"bench.memory":         benchMemory,
 }
 
 func (c *command) client() *quorumq.Client { return clients.get(c.Client) }
@@ -121,6 +123,12 @@ func openClient(ctx context.Context, c *command) (any, error) {
 	}
 	if c.TLS != nil {
 		options.TLS = map[bool]quorumq.TLSMode{true: quorumq.TLSOn, false: quorumq.TLSOff}[*c.TLS]
+	}
+	if c.Codec == "csv" {
+		options.Codec = csvCodec{}
+	}
+	if c.Telemetry {
+		options.Telemetry = newRecorder(c.Client)
 	}
 	client, err := quorumq.Connect(ctx, options)
 	if err == nil {

@@ -52,5 +52,9 @@ func (o sendOutcome) await(ctx context.Context) object {
 	if err != nil {
 		return object{"error": errorJSON(err)}
 	}
+	return receiptJSON(r)
+}
+
+func receiptJSON(r quorumq.Receipt) object {
 	return object{"partition": r.Partition, "offset": r.Offset, "append_time_ms": timeJSON(r.AppendTime), "duplicate": r.Duplicate}
 }

@@ -90,6 +90,18 @@ type command struct {
 	DelayMs          *float64 `json:"delay_ms"`
 	Headers          []header
 	Confirm          bool
+
+	Runner, Dev, Codec, Type string
+	Telemetry, Secure        bool
+	Value, Reply             typed
+	DedupID                  string `json:"dedup_id"`
+	ReplyTopic               string `json:"reply_topic"`
+	ReplyType                string `json:"reply_type"`
+	Handlers                 []handlerSpec
+	ShutdownTimeoutMs        float64 `json:"shutdown_timeout_ms"`
+	Forward                  *forward
+	Definitions              string
+	Nodes                    int
 }
 
 // decode returns the zero value for an absent argument.
@@ -240,9 +252,15 @@ func recordJSON(r *quorumq.Record) object {
 	}
 }
 
+// A plainError is expected although it does not come from the library itself.
+type plainError struct{ error }
+
 func errorJSON(err error) object {
 	e, ok := errors.AsType[*quorumq.Error](err)
 	if !ok {
+		if _, ok := errors.AsType[plainError](err); ok {
+			return object{"class": "Error", "message": err.Error()}
+		}
 		if !errors.Is(err, quorumq.ErrInvalidArgument) {
 			panic(err)
 		}
