@@ -135,7 +135,8 @@ async def test_a_callers_context_is_kept_and_an_invalid_one_is_harmless(library,
         header = {"name": "traceparent", "type": "string", "value": value}
         await send_value(library, order(), headers=[header])
     records = await stored(observer, library.topic)
-    assert [list(one.headers) for one in records] == [[("traceparent", value)] for value in given]
+    headers = [[(header.name, header.value) for header in one.headers] for one in records]
+    assert headers == [[("traceparent", value)] for value in given]
     async with serving(library, handler(library.topic)) as runner:
         for _ in given:
             await end_job(runner, await next_job(runner))
