@@ -10,6 +10,7 @@ import io.quorumq.client.QuorumqClient;
 import io.quorumq.client.RecordConsumer;
 import io.quorumq.client.RecordProducer;
 import io.quorumq.client.RecordReader;
+import io.quorumq.client.Runner;
 import io.quorumq.client.Transaction;
 import java.io.BufferedReader;
 import java.io.FileDescriptor;
@@ -40,6 +41,7 @@ public final class Adapter {
     ConsumerCommands consumers = new ConsumerCommands(this);
     consumers.register();
     new TransactionCommands(this, consumers).register();
+    new ServiceCommands(this, consumers).register();
     new RoutingCommands(this).register();
     new ScheduleCommands(this).register();
     BenchCommands.register(this);
@@ -94,6 +96,10 @@ public final class Adapter {
 
   Transaction transaction(Command command) {
     return (Transaction) get(command, "transaction");
+  }
+
+  Runner runner(Command command) {
+    return (Runner) get(command, "runner");
   }
 
   private Object get(Command command, String kind) {

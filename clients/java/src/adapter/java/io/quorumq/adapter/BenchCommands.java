@@ -5,10 +5,12 @@ import io.quorumq.client.OutgoingRecord;
 import io.quorumq.client.RecordConsumer;
 import io.quorumq.client.RecordProducer;
 import io.quorumq.client.ResourceExhaustedException;
+import io.quorumq.client.Runner;
 import java.lang.management.BufferPoolMXBean;
 import java.lang.management.ManagementFactory;
 import java.util.Map;
 import java.util.concurrent.ThreadLocalRandom;
+import java.util.concurrent.atomic.AtomicInteger;
 
 /** The loops that the benchmark runs inside the adapter. */
 final class BenchCommands {
@@ -20,6 +22,8 @@ final class BenchCommands {
     adapter.query(
         "bench.latency", c -> latency(adapter.producer(c), value(c), c.integer("records")));
     adapter.query("bench.drain", c -> drain(adapter.consumer(c), c.integer("records")));
+    adapter.query("bench.produce_values", c -> produceValues(adapter.producer(c), c));
+    adapter.query("bench.handle", c -> handle(new Runner(adapter.client(c)), c));
     adapter.query("bench.fill", c -> fill(adapter.producer(c), value(c)));
     adapter.query("bench.memory", c -> memory());
   }
@@ -36,6 +40,36 @@ final class BenchCommands {
       producer.send(OutgoingRecord.of(value));
     }
     producer.flush();
+    return secondsSince(start);
+  }
+
+  private static Object produceValues(RecordProducer producer, Command command) {
+    String text = "x".repeat(command.integer("value_bytes"));
+    Object value =
+        switch (command.string("type")) {
+          case "order" -> new Typed.Order(text, 1250);
+          case "text" -> text;
+          default -> value(command);
+        };
+    long start = System.nanoTime();
+    for (int left = command.integer("records"); left > 0; left--) {
+      producer.send(OutgoingRecord.of(value));
+    }
+    producer.flush();
+    return secondsSince(start);
+  }
+
+  private static Object handle(Runner runner, Command command) {
+    AtomicInteger left = new AtomicInteger(command.integer("records"));
+    runner
+        .on(command.string("topic"), command.string("subscription"), Typed.type(command, "type"))
+        .handle(_ -> {
+          if (left.decrementAndGet() == 0) {
+            runner.stop();
+          }
+        });
+    long start = System.nanoTime();
+    runner.run();
     return secondsSince(start);
   }
 

@@ -19,6 +19,7 @@ import io.quorumq.v1.TopicConfig;
 import io.quorumq.v1.TopicMetadata;
 import io.quorumq.v1.TraceRecordRequest;
 import java.util.Map;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.function.BiFunction;
 import java.util.function.Function;
 
@@ -28,7 +29,9 @@ final class ClientCommands {
 
   static void register(Adapter adapter) {
     adapter.query("partition", ClientCommands::partition);
-    adapter.action("client.open", c -> adapter.put(c, "client", connect(c)));
+    Map<String, RecordedTelemetry> recorded = new ConcurrentHashMap<>();
+    adapter.action("client.open", c -> adapter.put(c, "client", connect(c, recorded)));
+    adapter.query("client.telemetry", c -> recorded.get(c.string("client")).json());
     adapter.action("client.close", c -> adapter.client(c).close());
     Function<Command, Admin> admin =
         c ->
@@ -47,6 +50,8 @@ final class ClientCommands {
         "admin.create_topic",
         c -> Json.message(admin.apply(c).createTopic(topic(c), config.apply(c))));
     adapter.action(
+        "admin.declare_topic", c -> admin.apply(c).declareTopic(topic(c), config.apply(c)));
+    adapter.action(
         "admin.alter_topic",
         c ->
             admin.apply(c).alterTopic(topic(c), config.apply(c), c.flag("allow_data_loss", false)));
@@ -63,11 +68,12 @@ final class ClientCommands {
         c -> c.message("config", SubscriptionConfig.newBuilder()).build();
     adapter.query(
         "admin.create_subscription",
-        c -> {
-          Start start = c.has("start") ? c.start("start") : Start.LATEST;
-          return Json.message(
-              admin.apply(c).createSubscription(topic(c), name(c), config.apply(c), start));
-        });
+        c ->
+            Json.message(
+                admin.apply(c).createSubscription(topic(c), name(c), config.apply(c), start(c))));
+    adapter.action(
+        "admin.declare_subscription",
+        c -> admin.apply(c).declareSubscription(topic(c), name(c), config.apply(c), start(c)));
     adapter.action(
         "admin.alter_subscription",
         c -> admin.apply(c).alterSubscription(topic(c), name(c), config.apply(c)));
@@ -127,6 +133,10 @@ final class ClientCommands {
     return command.string("subscription");
   }
 
+  private static Start start(Command command) {
+    return command.has("start") ? command.start("start") : Start.LATEST;
+  }
+
   private static Object partition(Command command) {
     TopicMetadata topic =
         TopicMetadata.newBuilder()
@@ -136,7 +146,7 @@ final class ClientCommands {
     return Map.of("partition", Partitioner.partition(command.bytes("key"), topic));
   }
 
-  private static QuorumqClient connect(Command command) {
+  private static QuorumqClient connect(Command command, Map<String, RecordedTelemetry> recorded) {
     QuorumqClient.Builder builder = QuorumqClient.builder();
     command.option("servers", Command::string, builder::servers);
     command.option("timeout_ms", Command::duration, builder::connectTimeout);
@@ -150,6 +160,14 @@ final class ClientCommands {
     command.option("user", Command::string, builder::user);
     command.option("password", Command::string, builder::password);
     command.option("password_file", Command::path, builder::passwordFile);
+    if (command.string("codec").equals("csv")) {
+      builder.codec(new Typed.CsvCodec());
+    }
+    if (command.flag("telemetry", false)) {
+      RecordedTelemetry telemetry = new RecordedTelemetry();
+      recorded.put(command.string("client"), telemetry);
+      builder.telemetry(telemetry.telemetry());
+    }
     return builder.connect();
   }
 }

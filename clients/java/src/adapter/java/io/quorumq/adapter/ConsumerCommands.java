@@ -4,6 +4,7 @@ import io.quorumq.client.LeasedRecord;
 import io.quorumq.client.RecordConsumer;
 import io.quorumq.client.RecordHeader;
 import java.util.Collections;
+import java.util.HashMap;
 import java.util.Map;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
@@ -65,13 +66,24 @@ final class ConsumerCommands {
   }
 
   private void handle(Command command, LeasedRecord record) throws Exception {
+    throwFailure(awaitFinish(Map.of("consumer", command.string("consumer")), record));
+  }
+
+  /** Emits the event of a handler with these fields, and returns its {@code handler.finish}. */
+  Command awaitFinish(Map<String, ?> fields, LeasedRecord record) throws Exception {
     long token = lastToken.incrementAndGet();
     CompletableFuture<Command> finish = new CompletableFuture<>();
     handlers.put(token, finish);
-    emit("handle", command, "record", leased(record, token));
-    Command outcome = finish.get();
-    if (outcome.has("failure")) {
-      throw new Exception(outcome.string("failure"));
+    Map<String, Object> event = new HashMap<>(fields);
+    event.put("event", "handle");
+    event.put("record", leased(record, token));
+    adapter.emit(event);
+    return finish.get();
+  }
+
+  static void throwFailure(Command finish) throws Exception {
+    if (finish.has("failure")) {
+      throw new Exception(finish.string("failure"));
     }
   }
 

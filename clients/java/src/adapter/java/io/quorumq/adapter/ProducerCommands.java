@@ -61,7 +61,7 @@ final class ProducerCommands {
         futures.stream().map(future -> future.handle(ProducerCommands::result).join()).toList());
   }
 
-  private static Object result(SendResult result, Throwable error) {
+  static Object result(SendResult result, Throwable error) {
     if (error != null) {
       return Map.of("error", Json.error(error));
     }

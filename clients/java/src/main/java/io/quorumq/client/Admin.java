@@ -59,6 +59,8 @@ import java.util.function.Consumer;
  */
 public final class Admin {
   private static final int PAGE_SIZE = 1_000;
+  private static final SubscriptionConfig QUEUE =
+      SubscriptionConfig.newBuilder().setKind(SubscriptionKind.SUBSCRIPTION_KIND_QUEUE).build();
 
   private final Cluster cluster;
   private final Duration timeout;
@@ -80,9 +82,23 @@ public final class Admin {
 
   /** Creates a topic, unless it exists with the same settings. */
   public TopicInfo createTopic(String topic, TopicConfig config) {
+    return create(CreateTopicRequest.newBuilder().setName(topic).setConfig(config));
+  }
+
+  /** Creates a topic with one partition and default settings, unless the topic exists. */
+  public TopicInfo declareTopic(String topic) {
+    return declareTopic(topic, TopicConfig.getDefaultInstance());
+  }
+
+  /** Creates a topic, unless it exists. An existing topic keeps its settings. */
+  public TopicInfo declareTopic(String topic, TopicConfig config) {
     var request = CreateTopicRequest.newBuilder().setName(topic).setConfig(config);
+    return create(request.setKeepExisting(true));
+  }
+
+  private TopicInfo create(CreateTopicRequest.Builder request) {
     TopicInfo created = call(AdminServiceGrpc.getCreateTopicMethod(), request.build()).getTopic();
-    cluster.topicCreated(topic);
+    cluster.topicCreated(request.getName());
     return created;
   }
 
@@ -133,15 +149,33 @@ public final class Admin {
    * the topic would then delete its records as consumed.
    */
   public SubscriptionInfo createQueue(String topic, String subscription) {
-    var config = SubscriptionConfig.newBuilder().setKind(SubscriptionKind.SUBSCRIPTION_KIND_QUEUE);
-    return createSubscription(topic, subscription, config.build(), Start.DEFAULT);
+    return createSubscription(topic, subscription, QUEUE, Start.DEFAULT);
   }
 
   /** Creates a subscription, unless it exists with the same settings. The kind is required. */
   public SubscriptionInfo createSubscription(
       String topic, String subscription, SubscriptionConfig config, Start start) {
     var request = CreateSubscriptionRequest.newBuilder().setTopic(topic).setName(subscription);
-    request.setConfig(config).setStart(start.position);
+    return create(request.setConfig(config).setStart(start.position));
+  }
+
+  /** Creates a queue subscription that begins at the earliest record, unless it exists. */
+  public SubscriptionInfo declareSubscription(String topic, String subscription) {
+    return declareSubscription(topic, subscription, QUEUE, Start.EARLIEST);
+  }
+
+  /**
+   * Creates a subscription, unless it exists. An existing one keeps its settings and its position.
+   *
+   * @throws AlreadyExistsException if it exists with another kind
+   */
+  public SubscriptionInfo declareSubscription(
+      String topic, String subscription, SubscriptionConfig config, Start start) {
+    var request = CreateSubscriptionRequest.newBuilder().setTopic(topic).setName(subscription);
+    return create(request.setConfig(config).setStart(start.position).setKeepExisting(true));
+  }
+
+  private SubscriptionInfo create(CreateSubscriptionRequest.Builder request) {
     return call(AdminServiceGrpc.getCreateSubscriptionMethod(), request.build()).getSubscription();
   }
 

@@ -57,6 +57,10 @@ final class Arguments {
     return within("lease", value, Duration.ofSeconds(1), Duration.ofHours(12));
   }
 
+  static int concurrency(int value) {
+    return within("concurrency", value, 1, 100_000);
+  }
+
   static int messageBytes(int value) {
     return within("maxMessageBytes", value, 64 << 10, 64 << 20);
   }

@@ -63,7 +63,7 @@ final class Call<Q, R> extends ClientCall.Listener<R> {
     }
     transport = node.transport();
     node.calls.add(this);
-    call.start(this, headers());
+    call.start(this, headers(cluster, authorization));
   }
 
   /** Makes a call with one response. Exactly one argument of the callback is null. */
@@ -116,7 +116,7 @@ final class Call<Q, R> extends ClientCall.Listener<R> {
     }
   }
 
-  private Metadata headers() {
+  static Metadata headers(Cluster cluster, String authorization) {
     Metadata headers = new Metadata();
     if (!authorization.isEmpty()) {
       headers.put(AUTHORIZATION, authorization);

@@ -31,6 +31,10 @@ final class Cluster {
 
   final Loop loop = new Loop();
   final Security security;
+  final Values values;
+
+  /** Is null for a client without telemetry. */
+  final Instrumentation telemetry;
 
   /** The largest batch of each topic that transactions have used. */
   final Map<String, Integer> batchLimits = new ConcurrentHashMap<>();
@@ -43,9 +47,11 @@ final class Cluster {
   private String id = "";
   private Node current;
 
-  Cluster(List<String> seeds, Security security) {
+  Cluster(List<String> seeds, Security security, Values values, Instrumentation telemetry) {
     this.seeds = seeds;
     this.security = security;
+    this.values = values;
+    this.telemetry = telemetry;
     seeds.forEach(this::add);
   }
 
@@ -54,14 +60,36 @@ final class Cluster {
     // The first channel loads gRPC's classes, which can outlast the timeout on a busy machine.
     Time.awaitQuietly(CompletableFuture.runAsync(() -> pick().channel(), loop), Time.NEVER);
     try {
-      metadata(GetMetadataRequest.newBuilder(), response -> Stream.empty())
-          .timeout(timeout)
-          .await();
-    } catch (OutcomeUnknownException e) {
-      throw Errors.retriable("UNREACHABLE", "no node responds: " + e.details().getMessage());
+      ping().timeout(timeout).await();
     } catch (QuorumqException e) {
-      throw e.withOutcomeKnown(true);
+      throw pingError(e);
     }
+  }
+
+  /** Returns a request that succeeds when any node accepts the client. */
+  Request<GetMetadataRequest, GetMetadataResponse> ping() {
+    return metadata(GetMetadataRequest.newBuilder(), response -> Stream.empty());
+  }
+
+  /** Returns a request like {@link #ping}, whose node must also know the cluster's leader. */
+  Request<GetMetadataRequest, GetMetadataResponse> pingWithLeader() {
+    Error noLeader =
+        Error.newBuilder()
+            .setReason(Reason.REASON_NO_LEADER)
+            .setMessage("no reachable node knows the leader of the cluster")
+            .setRetriable(true)
+            .setOutcomeKnown(true)
+            .build();
+    return metadata(
+        GetMetadataRequest.newBuilder(),
+        response -> response.hasController() ? Stream.empty() : Stream.of(noLeader));
+  }
+
+  /** Returns the error to report for a failed ping, which cannot have had an effect. */
+  static QuorumqException pingError(QuorumqException failure) {
+    return failure instanceof OutcomeUnknownException
+        ? Errors.retriable("UNREACHABLE", "no node responds: " + failure.details().getMessage())
+        : failure.withOutcomeKnown(true);
   }
 
   <Q, R> Request<Q, R> request(MethodDescriptor<Q, R> method, Q request) {

@@ -33,6 +33,15 @@ final class Errors {
     return rejected("CLOSED", what + " is closed");
   }
 
+  /** Returns the kind and the text of an error, for a dead letter, a requester or a span. */
+  static String describe(Throwable error) {
+    if (error instanceof InvalidBodyException invalid) {
+      return "InvalidBody: " + invalid.details().getMessage();
+    }
+    String kind = error.getClass().getSimpleName();
+    return error.getMessage() == null ? kind : kind + ": " + error.getMessage();
+  }
+
   static QuorumqException from(Error error) {
     return create(name(error.getReason(), error.getReasonValue()), error);
   }
@@ -162,6 +171,8 @@ final class Errors {
       case "FEATURE_NOT_ENABLED" -> new FeatureNotEnabledException(reason, details);
       case "UNAUTHENTICATED" -> new UnauthenticatedException(reason, details);
       case "PERMISSION_DENIED" -> new PermissionDeniedException(reason, details);
+      case "HANDLER_FAILED" -> new HandlerFailedException(reason, details);
+      case "INVALID_BODY" -> new InvalidBodyException(reason, details);
       case "CORRUPT" -> new CorruptException(reason, details);
       case "INTERNAL" -> new InternalException(reason, details);
       default ->

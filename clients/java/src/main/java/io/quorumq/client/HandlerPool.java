@@ -67,6 +67,10 @@ final class HandlerPool {
     workers.forEach(worker -> worker.interruptIfStartedBefore(Time.NEVER));
   }
 
+  boolean isCancelled() {
+    return cancelled;
+  }
+
   boolean isCurrentThread() {
     return workers.stream().anyMatch(worker -> worker.thread == Thread.currentThread());
   }

@@ -19,6 +19,11 @@ final class LeaderWatch {
   private long patience = PATIENCE_MIN;
   private long leftAt;
 
+  /** The first and the last time of the present outage at which no partition had a leader. */
+  private long outageSince = Time.NEVER;
+
+  private long outageSeenAt;
+
   void beginStream() {
     leaderless.clear();
   }
@@ -26,6 +31,7 @@ final class LeaderWatch {
   void note(PartitionStatus status, long now) {
     if (status.getError().getReason() != Reason.REASON_NO_LEADER) {
       leaderless.remove(status.getPartition());
+      outageSince = Time.NEVER;
     } else if (leaderless.add(status.getPartition()) && leaderless.size() == 1) {
       since = now;
       patience = now - leftAt > 2 * PATIENCE_MAX ? PATIENCE_MIN : patience;
@@ -41,6 +47,24 @@ final class LeaderWatch {
     patience = Math.min(2 * patience, PATIENCE_MAX);
     leftAt = now;
     return true;
+  }
+
+  /**
+   * Is called periodically. The node of a new stream needs up to {@code reportDelay} to report an
+   * outage again, so its silence ends the outage only after that time.
+   */
+  void trackOutage(int partitions, long reportDelay, long now) {
+    if (leaderless.size() == partitions) {
+      outageSince = Math.min(outageSince, now);
+      outageSeenAt = now;
+    } else if (now - outageSeenAt > reportDelay) {
+      outageSince = Time.NEVER;
+    }
+  }
+
+  /** Returns for how long nodes have confirmed that no partition has a leader. */
+  long outageDuration() {
+    return Math.max(0, outageSeenAt - outageSince);
   }
 
   /** Returns whether no partition has a leader, and nodes have been left for that long enough. */

@@ -57,6 +57,9 @@ public final class LeasedRecord extends StoredRecord {
   /** Whether a settlement that was sent without a reply may have taken effect. */
   boolean inDoubt;
 
+  /** The first settlement, or null. */
+  Settlement settlement;
+
   CompletableFuture<Void> confirmation;
 
   /** The transaction that settles the record, if any. */
@@ -155,6 +158,12 @@ public final class LeasedRecord extends StoredRecord {
    */
   public CompletableFuture<Void> confirmation() {
     return ledger.confirmation(this);
+  }
+
+  Settlement settlement() {
+    synchronized (ledger.inbox) {
+      return settlement;
+    }
   }
 
   boolean isUnsettled() {

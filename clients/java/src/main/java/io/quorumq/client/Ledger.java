@@ -56,6 +56,7 @@ abstract class Ledger {
         inbox.markActive();
       }
       inbox.move(record, LeasedRecord.State.SETTLING);
+      record.settlement = action;
       enqueue(record, action);
       unsent++;
       awaited |= record.confirmation != null;

@@ -1,5 +1,6 @@
 package io.quorumq.client;
 
+import io.grpc.ConnectivityState;
 import io.grpc.ManagedChannel;
 import io.grpc.netty.shaded.io.grpc.netty.NettyChannelBuilder;
 import io.grpc.netty.shaded.io.netty.channel.socket.nio.NioSocketChannel;
@@ -112,6 +113,14 @@ final class Node {
 
   boolean isHealthy() {
     return failure == null && Time.now() >= avoidUntil;
+  }
+
+  /** Returns whether the node is connected and has answered within the last second. */
+  boolean isResponsive() {
+    return failure == null
+        && channel != null
+        && channel.getState(false) == ConnectivityState.READY
+        && Time.now() - heardAt < Time.SECOND;
   }
 
   /** Returns why the last call failed to get an answer, or null. */

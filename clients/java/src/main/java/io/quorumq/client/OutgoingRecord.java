@@ -9,21 +9,28 @@ import java.io.IOException;
 import java.time.Duration;
 import java.time.Instant;
 import java.util.Map;
+import java.util.Optional;
 
-/** A record to send. It refers to the caller's arrays, which the producer copies when it sends. */
+/** A record to send. It refers to the caller's key and value, which are copied when it is sent. */
 public final class OutgoingRecord {
   static final int ANY_PARTITION = -1;
+  static final int HEADERS_MAX = 1_000;
 
   final byte[] key;
   final byte[] value;
   final int partition;
 
+  /** A value that awaits the codec of the client that sends it, or null. */
+  final Object typedValue;
+
   /** Holds all other fields, so that a plain record needs no protobuf message. */
   final Record extras;
 
-  private OutgoingRecord(byte[] key, byte[] value, int partition, Record extras) {
+  private OutgoingRecord(
+      byte[] key, byte[] value, Object typedValue, int partition, Record extras) {
     this.key = key;
     this.value = value;
+    this.typedValue = typedValue;
     this.partition = partition;
     this.extras = extras;
   }
@@ -35,17 +42,41 @@ public final class OutgoingRecord {
 
   /** Returns a record whose value is this text in UTF-8. */
   public static OutgoingRecord of(String value) {
-    return of(value.getBytes(UTF_8));
+    return of(value == null ? null : value.getBytes(UTF_8));
+  }
+
+  /** Returns a record with a value of the program, as in {@link Builder#value(Object)}. */
+  public static OutgoingRecord of(Object value) {
+    return builder().value(value).build();
   }
 
   /** Returns a record with a key and a value. Either may be null, which differs from empty. */
   public static OutgoingRecord of(byte[] key, byte[] value) {
-    return new OutgoingRecord(key, value, ANY_PARTITION, Record.getDefaultInstance());
+    return new OutgoingRecord(key, value, null, ANY_PARTITION, Record.getDefaultInstance());
   }
 
   /** Returns a builder for a record with headers or delivery options. */
   public static Builder builder() {
     return new Builder();
+  }
+
+  /** Returns the argument of a call that takes either a value or a record. */
+  static OutgoingRecord from(Object value) {
+    return value instanceof OutgoingRecord record ? record : of(value);
+  }
+
+  Builder toBuilder() {
+    return new Builder(this);
+  }
+
+  OutgoingRecord withValue(byte[] body) {
+    return new OutgoingRecord(key, body, null, partition, extras);
+  }
+
+  /** Returns a copy with this TTL in place of its own expiry. */
+  OutgoingRecord withTtlMs(long ttlMs) {
+    Record expiring = extras.toBuilder().setTtlMs(ttlMs).build();
+    return new OutgoingRecord(key, value, typedValue, partition, expiring);
   }
 
   boolean hasDedupId() {
@@ -70,11 +101,11 @@ public final class OutgoingRecord {
     return message.build();
   }
 
-  /** Returns a copy for an exchange, which has no partitions. */
-  Record routed() {
+  /** Returns this record if it suits an exchange, which has no partitions. */
+  OutgoingRecord requireRoutable() {
     Arguments.require(
         partition == ANY_PARTITION, "a record for an exchange or a named queue has no partition");
-    return toMessage();
+    return this;
   }
 
   /** Returns the size of the serialized Record message. */
@@ -103,9 +134,18 @@ public final class OutgoingRecord {
     private final Record.Builder extras = Record.newBuilder();
     private byte[] key;
     private byte[] value;
+    private Object typedValue;
     private int partition = ANY_PARTITION;
 
     private Builder() {}
+
+    private Builder(OutgoingRecord record) {
+      extras.mergeFrom(record.extras);
+      key = record.key;
+      value = record.value;
+      typedValue = record.typedValue;
+      partition = record.partition;
+    }
 
     /** Sets the key, which chooses the partition. */
     public Builder key(byte[] key) {
@@ -121,17 +161,40 @@ public final class OutgoingRecord {
     /** Sets the value. */
     public Builder value(byte[] value) {
       this.value = value;
+      typedValue = null;
       return this;
     }
 
     /** Sets the value to this text in UTF-8. */
     public Builder value(String value) {
-      return value(value.getBytes(UTF_8));
+      return value(value == null ? null : value.getBytes(UTF_8));
+    }
+
+    /**
+     * Sets a value of the program, which the client's codec converts when the record is sent. That
+     * call throws IllegalArgumentException if it cannot. Bytes and text need no codec, and null or
+     * an empty {@code Optional} is a null value.
+     */
+    public Builder value(Object value) {
+      return switch (value) {
+        case null -> value((byte[]) null);
+        case byte[] bytes -> value(bytes);
+        case String text -> value(text);
+        case Optional<?> optional -> value(optional.orElse(null));
+        case OutgoingRecord _, Builder _ ->
+            throw new IllegalArgumentException("a record or its builder cannot be a value");
+        default -> {
+          this.value = null;
+          typedValue = value;
+          yield this;
+        }
+      };
     }
 
     /** Adds a header. A record has at most 1,000. */
     public Builder header(RecordHeader header) {
-      Arguments.require(extras.getHeadersCount() < 1_000, "a record has at most 1000 headers");
+      Arguments.require(
+          extras.getHeadersCount() < HEADERS_MAX, "a record has at most 1000 headers");
       extras.addHeaders(header.outgoing());
       return this;
     }
@@ -202,7 +265,7 @@ public final class OutgoingRecord {
 
     /** Returns the record. */
     public OutgoingRecord build() {
-      return new OutgoingRecord(key, value, partition, extras.build());
+      return new OutgoingRecord(key, value, typedValue, partition, extras.build());
     }
   }
 }

@@ -2,25 +2,38 @@ package io.quorumq.client;
 
 import static java.util.Objects.requireNonNull;
 
+import io.grpc.Channel;
+import java.lang.reflect.Type;
 import java.nio.file.Path;
 import java.time.Duration;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.function.Consumer;
 import java.util.regex.Pattern;
 import java.util.stream.Stream;
+import tools.jackson.core.type.TypeReference;
 
 /** A connection to a cluster. A program normally has one, which all its threads share. */
 public final class QuorumqClient implements AutoCloseable {
+  private static final Duration REQUEST_TIMEOUT = Duration.ofSeconds(30);
+
+  final Resources resources = new Resources();
+
   private final Cluster cluster;
-  private final Resources resources = new Resources();
   private final TransactionOwners owners;
+  private final SharedProducers producers;
+  private final Requests requests;
+  private final StatusMonitor monitor;
   private final AtomicBoolean closed = new AtomicBoolean();
 
   private QuorumqClient(Cluster cluster) {
     this.cluster = cluster;
     owners = new TransactionOwners(cluster);
+    producers = new SharedProducers(cluster, resources);
+    requests = new Requests(cluster, resources, producers);
+    monitor = new StatusMonitor(cluster, resources.consumers);
   }
 
   /** Connects with the settings of the {@code QUORUMQ_*} environment variables. */
@@ -58,6 +71,88 @@ public final class QuorumqClient implements AutoCloseable {
     return new ScheduleClient(cluster, requireNonNull(namespace, "namespace"), Cluster.TIMEOUT);
   }
 
+  /** Works like {@link #send(String, Object, Duration)} with a timeout of 120 seconds. */
+  public SendResult send(String topic, Object value) {
+    return send(topic, value, RecordProducer.DELIVERY_TIMEOUT);
+  }
+
+  /**
+   * Sends one record, and returns when it is stored. Concurrent calls share batches, but a single
+   * thread is much faster with a {@link #producer}.
+   *
+   * @param value a {@linkplain OutgoingRecord.Builder#value(Object) value}, or an {@link
+   *     OutgoingRecord} with a key, headers or other options
+   * @param timeout limits the call, but cannot extend the 120 seconds of a default producer
+   * @throws DeliveryTimeoutException after the timeout. Unless its outcome is known, the record may
+   *     have been stored, or may still be.
+   */
+  public SendResult send(String topic, Object value, Duration timeout) {
+    long deadline = Time.after(Arguments.positive("timeout", timeout));
+    return producers.send(requireNonNull(topic, "topic"), OutgoingRecord.from(value), deadline);
+  }
+
+  /** Works like {@link #request(String, String, Object, Class, Duration)} with 30 seconds. */
+  public <T> T request(String topic, String replyTopic, Object value, Class<T> replyType) {
+    return request(topic, replyTopic, value, replyType, REQUEST_TIMEOUT);
+  }
+
+  /**
+   * Sends a value or an {@link OutgoingRecord} as a request, and returns the value of its reply.
+   *
+   * @param replyTopic an existing topic other than {@code topic}. Clients can share it, but each
+   *     then reads all its replies.
+   * @param timeout the time for the whole call. The request expires with it.
+   * @throws HandlerFailedException if the responder has reported an error
+   * @throws InvalidBodyException if the reply does not fit the type
+   * @throws OutcomeUnknownException with the reason {@code TIMEOUT} if no reply arrives in time.
+   *     Its outcome is known only if the request was not stored.
+   */
+  public <T> T request(
+      String topic, String replyTopic, Object value, Class<T> replyType, Duration timeout) {
+    return ask(topic, replyTopic, value, requireNonNull(replyType, "replyType"), timeout);
+  }
+
+  /** Sends a request whose reply has a generic type, and waits up to 30 seconds. */
+  public <T> T request(String topic, String replyTopic, Object value, TypeReference<T> replyType) {
+    return request(topic, replyTopic, value, replyType, REQUEST_TIMEOUT);
+  }
+
+  /** Sends a request whose reply has a generic type. */
+  public <T> T request(
+      String topic, String replyTopic, Object value, TypeReference<T> replyType, Duration timeout) {
+    return ask(topic, replyTopic, value, replyType.getType(), timeout);
+  }
+
+  private <T> T ask(String topic, String replyTopic, Object value, Type type, Duration timeout) {
+    requireNonNull(topic, "topic");
+    StoredRecord reply = requests.request(topic, replyTopic, OutgoingRecord.from(value), timeout);
+    try {
+      return reply.decode(type);
+    } catch (InvalidBodyException e) {
+      throw e.withOutcomeKnown(false); // The responder has done its work.
+    }
+  }
+
+  /**
+   * Answers a request with a value or an {@link OutgoingRecord}, and returns when that is stored.
+   * Acknowledge the request afterwards. {@link Runner.Subscription#reply} does both.
+   *
+   * @throws InvalidRequestException if the record is not a request
+   */
+  public SendResult reply(StoredRecord request, Object value) {
+    return requests.reply(request, OutgoingRecord.from(value));
+  }
+
+  /** Answers a request with an error, whose class and message the requester gets. */
+  public SendResult replyError(StoredRecord request, Throwable error) {
+    return requests.replyError(request, Errors.describe(error));
+  }
+
+  /** Returns a value or a record with its body converted by this client's codec. */
+  OutgoingRecord encode(Object value) {
+    return cluster.values.encode(OutgoingRecord.from(value));
+  }
+
   /** Returns a builder for a producer that sends to this topic. */
   public RecordProducer.Builder producer(String topic) {
     return new RecordProducer.Builder(cluster, resources, requireNonNull(topic, "topic"));
@@ -79,6 +174,30 @@ public final class QuorumqClient implements AutoCloseable {
   }
 
   /**
+   * Returns whether the client and its consumers can work. The first call waits up to 5 seconds for
+   * a check of the cluster. The client then checks every 2 seconds, and later calls return at once.
+   */
+  public ClientStatus status() {
+    return monitor.status();
+  }
+
+  /**
+   * Calls the listener with the present status and after each change, in order and on a thread of
+   * the library. The last status has the error {@code CLOSED}.
+   */
+  public StatusWatch watchStatus(Consumer<ClientStatus> listener) {
+    return monitor.watch(requireNonNull(listener, "listener"));
+  }
+
+  /**
+   * Returns a channel for the generated stubs, with the client's TLS settings and credentials. It
+   * sends each call once, to a node that responds, and is closed with the client.
+   */
+  public Channel channel() {
+    return new StubChannel(cluster);
+  }
+
+  /**
    * Closes the client's consumers, readers and producers, aborts its open transactions, and then
    * closes its connections.
    *
@@ -87,9 +206,11 @@ public final class QuorumqClient implements AutoCloseable {
   @Override
   public void close() {
     if (closed.compareAndSet(false, true)) {
+      monitor.close();
       try {
         resources.close();
       } finally {
+        producers.close();
         cluster.close();
       }
     } else {
@@ -105,8 +226,11 @@ public final class QuorumqClient implements AutoCloseable {
         Pattern.compile("(\\[[0-9a-fA-F:.]+]|[\\w.-]+):\\d{1,5}");
 
     private final Map<SecurityOption, String> security = new HashMap<>();
+    private Map<String, String> environment = System.getenv();
     private List<String> servers;
     private Duration connectTimeout = Duration.ofSeconds(10);
+    private Values values = Values.JSON;
+    private Instrumentation telemetry;
 
     private Builder() {}
 
@@ -122,6 +246,18 @@ public final class QuorumqClient implements AutoCloseable {
     /** Sets how long {@link #connect} waits for a node. The default is 10 seconds. */
     public Builder connectTimeout(Duration timeout) {
       connectTimeout = Arguments.positive("connectTimeout", timeout);
+      return this;
+    }
+
+    /** Sets the codec for values other than bytes and text. The default is {@link JsonCodec}. */
+    public Builder codec(ValueCodec codec) {
+      values = new Values(requireNonNull(codec, "codec"));
+      return this;
+    }
+
+    /** Observes sends and handlers, as with {@link OtelTelemetry}. By default, nothing does. */
+    public Builder telemetry(Telemetry telemetry) {
+      this.telemetry = new Instrumentation(requireNonNull(telemetry, "telemetry"));
       return this;
     }
 
@@ -183,15 +319,15 @@ public final class QuorumqClient implements AutoCloseable {
      * @throws UnauthenticatedException if the cluster rejects the credentials
      */
     public QuorumqClient connect() {
-      String variable = System.getenv().getOrDefault("QUORUMQ_SERVERS", "");
+      String variable = environment.getOrDefault("QUORUMQ_SERVERS", "");
       List<String> seeds =
           servers != null ? servers : parse(variable.isBlank() ? DEFAULT_SERVERS : variable);
-      Security resolved = new Security(security, System.getenv());
+      Security resolved = new Security(security, environment);
       for (String seed : seeds) {
         String exposure = resolved.exposure(seed);
         Arguments.require(exposure == null, exposure);
       }
-      Cluster cluster = new Cluster(seeds, resolved);
+      Cluster cluster = new Cluster(seeds, resolved, values, telemetry);
       try {
         cluster.connect(connectTimeout);
       } catch (RuntimeException e) {
@@ -199,6 +335,12 @@ public final class QuorumqClient implements AutoCloseable {
         throw e;
       }
       return new QuorumqClient(cluster);
+    }
+
+    /** Replaces the environment variables that supply the defaults. */
+    Builder environment(Map<String, String> variables) {
+      environment = variables;
+      return this;
     }
 
     private Builder set(SecurityOption option, Object value) {

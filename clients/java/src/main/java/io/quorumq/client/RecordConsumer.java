@@ -10,6 +10,7 @@ import io.quorumq.v1.SubscriptionKind;
 import java.time.Duration;
 import java.util.Optional;
 import java.util.Set;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.function.IntConsumer;
 
@@ -25,6 +26,9 @@ public final class RecordConsumer implements AutoCloseable {
   private static final long SETTLE_TIMEOUT_MAX = 10 * Time.SECOND;
 
   private final Resources resources;
+  private final Instrumentation telemetry;
+  private final String topic;
+  private final String subscription;
   private final Session session;
   private final long maxProcessing;
   private final Duration closeTimeout;
@@ -33,6 +37,9 @@ public final class RecordConsumer implements AutoCloseable {
   private RecordConsumer(Builder options, Session session) {
     this.session = session;
     resources = options.resources;
+    telemetry = options.cluster.telemetry;
+    topic = options.opening.getTopic();
+    subscription = options.opening.getSubscription();
     maxProcessing = options.maxProcessing.toNanos();
     closeTimeout = options.closeTimeout;
   }
@@ -44,12 +51,20 @@ public final class RecordConsumer implements AutoCloseable {
    *     the consumer continues, or if the consumer has failed
    */
   public Optional<LeasedRecord> receive() {
-    return Optional.ofNullable(session.take(Time.NEVER));
+    return receive(Time.NEVER);
   }
 
   /** Works like {@link #receive()}, but also returns nothing after the timeout. */
   public Optional<LeasedRecord> receive(Duration timeout) {
-    return Optional.ofNullable(session.take(Time.after(timeout)));
+    return receive(Time.after(timeout));
+  }
+
+  private Optional<LeasedRecord> receive(long deadline) {
+    LeasedRecord record = session.take(deadline);
+    if (telemetry != null && record != null) {
+      telemetry.consumed(record, subscription);
+    }
+    return Optional.ofNullable(record);
   }
 
   /** Works like {@link #run(int, RecordHandler)} with one record at a time. */
@@ -65,12 +80,17 @@ public final class RecordConsumer implements AutoCloseable {
    * @throws QuorumqException if the consumer cannot continue
    */
   public void run(int concurrency, RecordHandler handler) {
-    Arguments.within("concurrency", concurrency, 1, 100_000);
-    var pool =
-        new HandlerPool(session, requireNonNull(handler, "handler"), concurrency, maxProcessing);
+    Arguments.concurrency(concurrency);
+    requireNonNull(handler, "handler");
+    RecordHandler observed = telemetry == null ? handler : telemetry.process(subscription, handler);
+    var pool = new HandlerPool(session, observed, concurrency, maxProcessing);
     pools.add(pool);
     pool.finished.thenRun(() -> pools.remove(pool));
     pool.run();
+    throwFailure();
+  }
+
+  void throwFailure() {
     synchronized (session.inbox) {
       if (session.inbox.failure() != null) {
         throw session.inbox.failure().copy();
@@ -94,8 +114,11 @@ public final class RecordConsumer implements AutoCloseable {
    */
   @Override
   public void close() {
+    close(Time.after(closeTimeout));
+  }
+
+  void close(long deadline) {
     stop();
-    long deadline = Time.after(closeTimeout);
     for (HandlerPool pool : pools) {
       if (!pool.isCurrentThread()) {
         Time.awaitQuietly(pool.finished, deadline);
@@ -108,6 +131,21 @@ public final class RecordConsumer implements AutoCloseable {
     Time.awaitQuietly(session.inbox.listeners.barrier(), deadline);
     Time.awaitQuietly(session.inbox.confirmations.barrier(), deadline);
     resources.consumers.remove(this);
+  }
+
+  /** Returns a future that completes when the consumer has failed or is closed. */
+  CompletableFuture<Void> ended() {
+    return session.ended;
+  }
+
+  /** Returns whether the running handlers were interrupted, and their records are released. */
+  boolean isCancelled() {
+    return pools.stream().anyMatch(HandlerPool::isCancelled);
+  }
+
+  ConsumerStatus status() {
+    QuorumqException problem = session.problem();
+    return new ConsumerStatus(topic, subscription, problem == null, Optional.ofNullable(problem));
   }
 
   void flushAtExit(long deadline) {

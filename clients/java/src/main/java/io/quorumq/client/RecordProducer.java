@@ -26,7 +26,11 @@ public final class RecordProducer implements AutoCloseable {
   /** The feature level that a topic needs for priorities, delays and TTLs. */
   private static final int SCHEDULING_LEVEL = 2;
 
+  static final Duration DELIVERY_TIMEOUT = Duration.ofSeconds(120);
+
   private final Resources resources;
+  private final Values values;
+  private final Instrumentation telemetry;
   private final Topic topic;
   private final SendBuffer buffer;
   private final Sender sender;
@@ -39,6 +43,8 @@ public final class RecordProducer implements AutoCloseable {
       Builder options, Topic topic, KeyHash keyHash, OpenProducerResponse opened) {
     this.topic = topic;
     resources = options.resources;
+    values = options.cluster.values;
+    telemetry = options.cluster.telemetry;
     linger = options.linger.toNanos();
     batchBytes = options.batchBytes;
     buffer = new SendBuffer(options.bufferBytes, options.cluster.loop.workers);
@@ -67,13 +73,20 @@ public final class RecordProducer implements AutoCloseable {
    * @throws QuorumqException if the topic cannot take the record, or the producer has stopped
    */
   public CompletableFuture<SendResult> send(OutgoingRecord record) {
+    OutgoingRecord encoded = values.encode(record);
+    return telemetry == null
+        ? enqueue(encoded, Time.NEVER)
+        : telemetry.sendAsync(topic.name, encoded, traced -> enqueue(traced, Time.NEVER));
+  }
+
+  /** Buffers an encoded record. Returns null if the buffer has no room by the deadline. */
+  CompletableFuture<SendResult> enqueue(OutgoingRecord record, long deadline) {
     int size = validate(record);
     synchronized (buffer) {
       // A callback cannot wait for room, because only later callbacks would free it.
       boolean force = buffer.callbacks.isCurrentThread();
       CompletableFuture<SendResult> result = append(record, size, force);
-      while (result == null) {
-        Time.await(buffer, Time.NEVER);
+      while (result == null && Time.await(buffer, deadline)) {
         result = append(record, size, force);
       }
       return result;
@@ -86,6 +99,13 @@ public final class RecordProducer implements AutoCloseable {
    * @throws ResourceExhaustedException with the reason {@code BUFFER_FULL} if there is no room
    */
   public CompletableFuture<SendResult> trySend(OutgoingRecord record) {
+    OutgoingRecord encoded = values.encode(record);
+    return telemetry == null
+        ? tryEnqueue(encoded)
+        : telemetry.sendAsync(topic.name, encoded, this::tryEnqueue);
+  }
+
+  private CompletableFuture<SendResult> tryEnqueue(OutgoingRecord record) {
     int size = validate(record);
     synchronized (buffer) {
       CompletableFuture<SendResult> result = append(record, size, false);
@@ -137,6 +157,19 @@ public final class RecordProducer implements AutoCloseable {
         buffer.takeFailure();
       }
       resources.producers.remove(this);
+    }
+  }
+
+  /** Stops the producer at once, and fails the records that are not acknowledged. */
+  void abort() {
+    synchronized (buffer) {
+      sender.stop(closed());
+    }
+  }
+
+  boolean hasStopped() {
+    synchronized (buffer) {
+      return sender.stopCause() != null;
     }
   }
 
@@ -237,7 +270,7 @@ public final class RecordProducer implements AutoCloseable {
     private long bufferBytes = 32 << 20;
     private Compression compression = Compression.NONE;
     private boolean kafkaKeyHash;
-    private Duration deliveryTimeout = Duration.ofSeconds(120);
+    private Duration deliveryTimeout = DELIVERY_TIMEOUT;
 
     Builder(Cluster cluster, Resources resources, String topic) {
       this.cluster = cluster;
@@ -295,6 +328,12 @@ public final class RecordProducer implements AutoCloseable {
 
     /** Opens the producer. When this returns, its predecessor can no longer store anything. */
     public RecordProducer open() {
+      RecordProducer producer = create();
+      return resources.add(resources.producers, producer, producer::close);
+    }
+
+    /** Opens a producer that the client neither flushes nor closes. */
+    RecordProducer create() {
       Arguments.require(batchBytes <= bufferBytes, "batchBytes must not exceed bufferBytes");
       Topic found = Topic.open(cluster, topic);
       KeyHash keyHash = kafkaKeyHash ? KeyHash.KEY_HASH_MURMUR2 : found.storedKeyHash();
@@ -304,8 +343,7 @@ public final class RecordProducer implements AutoCloseable {
       }
       var opened =
           cluster.request(MessagingServiceGrpc.getOpenProducerMethod(), request.build()).await();
-      RecordProducer producer = new RecordProducer(this, found, keyHash, opened);
-      return resources.add(resources.producers, producer, producer::close);
+      return new RecordProducer(this, found, keyHash, opened);
     }
   }
 }

@@ -66,6 +66,15 @@ public final class RecordReader implements AutoCloseable, Iterable<StoredRecord>
   }
 
   private Optional<StoredRecord> read(long deadline) {
+    Optional<StoredRecord> record = next(deadline);
+    if (cluster.telemetry != null && record.isPresent()) {
+      cluster.telemetry.consumed(record.get(), "");
+    }
+    return record;
+  }
+
+  /** Returns the next record without counting it as consumed by the program. */
+  Optional<StoredRecord> next(long deadline) {
     synchronized (fetcher) {
       if (!awaitRecord(deadline)) {
         return Optional.empty();
@@ -173,7 +182,7 @@ public final class RecordReader implements AutoCloseable, Iterable<StoredRecord>
     if (event.delivery() == null) {
       return;
     }
-    for (StoredRecord record : StoredRecord.decode(topic.name, event.delivery())) {
+    for (StoredRecord record : StoredRecord.decode(cluster.values, topic.name, event.delivery())) {
       if (record.offset() >= event.first() && record.offset() < event.next()) {
         records.add(record);
       }

@@ -13,6 +13,7 @@ final class Resources {
   final Set<RecordProducer> producers = ConcurrentHashMap.newKeySet();
   final Set<Transaction> transactions = ConcurrentHashMap.newKeySet();
 
+  private final Set<RunnerThread> runners = ConcurrentHashMap.newKeySet();
   private final Thread exitHook = Loop.daemons("quorumq-exit").newThread(this::flushAtExit);
   private volatile boolean sealed;
 
@@ -28,6 +29,12 @@ final class Resources {
       throw Errors.closed("the client");
     }
     return resource;
+  }
+
+  /** Makes the JVM wait for a runner's shutdown, before it flushes what the handlers have sent. */
+  void stopAtExit(RunnerThread runner) {
+    runners.add(runner);
+    runner.finished.whenComplete((_, _) -> runners.remove(runner));
   }
 
   /** Closes everything, and throws the first failure of a producer. */
@@ -59,6 +66,8 @@ final class Resources {
 
   /** Closes nothing, because the program's own shutdown hooks run at the same time. */
   private void flushAtExit() {
+    runners.forEach(RunnerThread::stop);
+    runners.forEach(RunnerThread::stopAndWait);
     long deadline = Time.now() + EXIT_FLUSH_TIMEOUT;
     producers.forEach(RecordProducer::endLinger);
     consumers.forEach(consumer -> consumer.flushAtExit(deadline));

@@ -65,16 +65,17 @@ public final class RoutingClient {
     return new RoutingClient(cluster, namespace, Arguments.positive("timeout", timeout));
   }
 
-  /** Creates a durable exchange, unless such an exchange exists. */
+  /** Creates a durable exchange, unless one of this name and type exists. */
   public DeclareExchangeResponse declareExchange(String name, ExchangeType type) {
     return declareExchange(
         name, ExchangeConfig.newBuilder().setType(type).setDurable(true).build());
   }
 
-  /** Creates an exchange, unless it exists with the same settings. */
+  /** Creates an exchange, unless one of this name and type exists. That keeps its settings. */
   public DeclareExchangeResponse declareExchange(String name, ExchangeConfig config) {
     var request = DeclareExchangeRequest.newBuilder().setName(name).setNamespace(namespace);
-    return call(RoutingServiceGrpc.getDeclareExchangeMethod(), request.setConfig(config).build());
+    request.setConfig(config).setKeepExisting(true);
+    return call(RoutingServiceGrpc.getDeclareExchangeMethod(), request.build());
   }
 
   /** Describes an exchange. */
@@ -109,14 +110,14 @@ public final class RoutingClient {
   }
 
   /**
-   * Creates a durable queue without limits, unless such a queue exists. To consume it, pass its
-   * topic and subscription to {@link QuorumqClient#consumer}.
+   * Creates a durable queue without limits, unless the queue exists. To consume it, pass its topic
+   * and subscription to {@link QuorumqClient#consumer}.
    */
   public DeclareQueueResponse declareQueue(String name) {
     return queue(name).declare();
   }
 
-  /** Creates a queue, unless it exists with the same settings. */
+  /** Creates a queue, unless it exists. An existing queue keeps its settings. */
   public DeclareQueueResponse declareQueue(String name, QueueConfig config) {
     return queue(name).config(config).declare();
   }
@@ -250,8 +251,15 @@ public final class RoutingClient {
    * must check. A call whose outcome is unknown is repeated only if every record has a dedup id.
    */
   public List<Publication> publish(String exchange, List<OutgoingRecord> records) {
+    List<OutgoingRecord> encoded = records.stream().map(cluster.values::encode).toList();
+    return cluster.telemetry == null
+        ? route(exchange, encoded)
+        : cluster.telemetry.publish(exchange, encoded, traced -> route(exchange, traced));
+  }
+
+  private List<Publication> route(String exchange, List<OutgoingRecord> records) {
     var request = PublishRequest.newBuilder().setNamespace(namespace).setExchange(exchange);
-    records.forEach(record -> request.addRecords(record.routed()));
+    records.forEach(record -> request.addRecords(record.requireRoutable().toMessage()));
     var method = RoutingServiceGrpc.getPublishMethod();
     var response =
         records.stream().allMatch(OutgoingRecord::hasDedupId)
@@ -284,7 +292,7 @@ public final class RoutingClient {
     private final DeclareQueueRequest.Builder request = DeclareQueueRequest.newBuilder();
 
     private QueueBuilder(String name) {
-      request.setName(name).setNamespace(namespace);
+      request.setName(name).setNamespace(namespace).setKeepExisting(true);
       request.setConfig(QueueConfig.newBuilder().setDurable(true));
     }
 
@@ -314,9 +322,9 @@ public final class RoutingClient {
     }
 
     /**
-     * Creates the queue, unless it exists with the same settings.
+     * Creates the queue, unless it exists. An existing queue keeps its settings.
      *
-     * @throws AlreadyExistsException if it has other settings or another number of partitions
+     * @throws AlreadyExistsException if the queue exists with another type
      */
     public DeclareQueueResponse declare() {
       var response = call(RoutingServiceGrpc.getDeclareQueueMethod(), request.build());

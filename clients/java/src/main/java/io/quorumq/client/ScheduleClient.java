@@ -106,7 +106,8 @@ public final class ScheduleClient {
       Arguments.require(
           record.partition == OutgoingRecord.ANY_PARTITION,
           "the record of a schedule has no partition");
-      this.request = request.setNamespace(namespace).setRecord(record.toMessage());
+      request.setRecord(cluster.values.encode(record).toMessage());
+      this.request = request.setNamespace(namespace);
     }
 
     /** Sets the id, which is unique in the namespace. The default is a random one. */

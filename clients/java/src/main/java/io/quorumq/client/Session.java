@@ -64,6 +64,7 @@ final class Session implements Call.Listener<ConsumeResponse>, Ledger.Origin {
   private Phase phase = Phase.CONNECTING;
   private boolean flushing;
   private long closingSince = Time.NEVER;
+  private long disconnectedAt = Time.NEVER;
   private int sentWindow;
   private long sentAt;
   private long silenceMax = SILENCE_MAX;
@@ -105,6 +106,22 @@ final class Session implements Call.Listener<ConsumeResponse>, Ledger.Origin {
 
   String name() {
     return "consumer of " + topic.name + "/" + opening.getSubscription();
+  }
+
+  /** Returns why the consumer is not ready, or null. */
+  QuorumqException problem() {
+    synchronized (inbox) {
+      long patience = StatusMonitor.PATIENCE.toNanos();
+      if (inbox.failure() != null) {
+        return inbox.failure();
+      }
+      if (Time.now() - disconnectedAt >= patience) {
+        return Cluster.pingError(retries.cause());
+      }
+      return leaders.outageDuration() >= patience
+          ? Errors.retriable("NO_LEADER", "no partition of " + topic.name + " has a leader")
+          : null;
+    }
   }
 
   /** Returns the next record, or null after the deadline or once the consumer has stopped. */
@@ -241,6 +258,8 @@ final class Session implements Call.Listener<ConsumeResponse>, Ledger.Origin {
     long now = Time.now();
     losses.tick(now, queue.takeLostLeases());
     inbox.noteActivity(now);
+    // A node reports missing leaders within one heartbeat interval, which is half of silenceMax.
+    leaders.trackOutage(topic.partitions(), silenceMax / 2 + 2 * Time.SECOND, now);
     queue.renewLeases(now);
     if (settings.adaptive() && queue.isDelayed(now)) {
       window.bypass(inbox.load(), inbox.count(LeasedRecord.State.SETTLING));
@@ -312,6 +331,7 @@ final class Session implements Call.Listener<ConsumeResponse>, Ledger.Origin {
   private void opened(Opened event) {
     phase = Phase.OPEN;
     retries.succeeded();
+    disconnectedAt = Time.NEVER;
     opening.setSessionId(event.getSessionId()).setSessionTimeoutMs(event.getSessionTimeoutMs());
     opening.setTopicId(event.getTopicId()).setSubscriptionId(event.getSubscriptionId());
     long interval = event.getHeartbeatIntervalMs() * Time.MILLISECOND;
@@ -325,7 +345,7 @@ final class Session implements Call.Listener<ConsumeResponse>, Ledger.Origin {
     List<StoredRecord> records = List.of();
     boolean isQueue = delivery.getLeaseId() != 0;
     try {
-      records = StoredRecord.decode(topic.name, delivery);
+      records = StoredRecord.decode(cluster.values, topic.name, delivery);
     } catch (CorruptException e) {
       inbox.report(
           e.withContext(
@@ -389,6 +409,7 @@ final class Session implements Call.Listener<ConsumeResponse>, Ledger.Origin {
     QuorumqException error =
         cause instanceof SessionLostException ? cause.withRetriable(true) : cause;
     long delay = retries.failed(node, error);
+    disconnectedAt = Math.min(disconnectedAt, Time.now());
     if (delay == Retries.GIVE_UP) {
       end(error);
       return;

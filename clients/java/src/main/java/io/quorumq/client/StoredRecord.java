@@ -10,20 +10,25 @@ import io.quorumq.v1.Delivery;
 import io.quorumq.v1.Record;
 import io.quorumq.v1.RecordBatch;
 import io.quorumq.v1.RecordList;
+import java.lang.reflect.Type;
 import java.time.Instant;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Optional;
+import tools.jackson.core.type.TypeReference;
 
 /** A record as it is stored in a partition. */
 public sealed class StoredRecord permits LeasedRecord {
   final Record record;
+  private final Values values;
   private final String topic;
   private final int partition;
   private final long offset;
   private final long appendTimeMs;
 
-  StoredRecord(String topic, int partition, long offset, long appendTimeMs, Record record) {
+  StoredRecord(
+      Values values, String topic, int partition, long offset, long appendTimeMs, Record record) {
+    this.values = values;
     this.topic = topic;
     this.partition = partition;
     this.offset = offset;
@@ -32,11 +37,12 @@ public sealed class StoredRecord permits LeasedRecord {
   }
 
   StoredRecord(StoredRecord other) {
-    this(other.topic, other.partition, other.offset, other.appendTimeMs, other.record);
+    this(
+        other.values, other.topic, other.partition, other.offset, other.appendTimeMs, other.record);
   }
 
   /** Returns the records of a delivery in order. Throws CorruptException if it cannot be read. */
-  static List<StoredRecord> decode(String topic, Delivery delivery) {
+  static List<StoredRecord> decode(Values values, String topic, Delivery delivery) {
     RecordBatch batch = delivery.getBatch();
     List<Record> records =
         (batch.hasCompressed() ? decompress(batch) : batch.getRecords()).getRecordsList();
@@ -52,6 +58,7 @@ public sealed class StoredRecord permits LeasedRecord {
               + (dense ? index : Integer.toUnsignedLong(batch.getOffsetDeltas(index)));
       decoded.add(
           new StoredRecord(
+              values,
               topic,
               delivery.getPartition(),
               offset,
@@ -105,6 +112,26 @@ public sealed class StoredRecord permits LeasedRecord {
   /** Returns a copy of the value, or null for a tombstone. */
   public byte[] value() {
     return record.hasValue() ? record.getValue().toByteArray() : null;
+  }
+
+  /**
+   * Decodes the value. It is the body itself as {@code byte[]}, UTF-8 as {@code String}, and
+   * ignored as {@code Void}. The client's codec creates all other types.
+   *
+   * @throws InvalidBodyException if the body does not fit the type, or is null
+   */
+  public <T> T value(Class<T> type) {
+    return decode(type);
+  }
+
+  /** Decodes the value as a generic type. An {@code Optional} is empty for a null value. */
+  public <T> T value(TypeReference<T> type) {
+    return decode(type.getType());
+  }
+
+  @SuppressWarnings("unchecked") // The caller has the class or the reference that names T.
+  <T> T decode(Type type) {
+    return (T) values.decode(record, type);
   }
 
   /** Returns the value as UTF-8 text, or null for a tombstone. */

@@ -49,6 +49,18 @@ final class Time {
     }
   }
 
+  /** Returns whether the future has completed, in any way, by the deadline. */
+  static boolean awaitDone(Future<?> future, long deadline) {
+    try {
+      future.get(deadline - now(), TimeUnit.NANOSECONDS);
+    } catch (InterruptedException e) {
+      throw interrupted();
+    } catch (ExecutionException | TimeoutException e) {
+      // The result tells the two apart.
+    }
+    return future.isDone();
+  }
+
   /** Waits for a step of closing, which an interrupt does not cut short. */
   static void awaitQuietly(Future<?> future, long deadline) {
     boolean interrupted = false;

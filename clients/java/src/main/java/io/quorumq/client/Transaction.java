@@ -3,7 +3,6 @@ package io.quorumq.client;
 import static java.util.Objects.requireNonNull;
 
 import io.quorumq.v1.AckRequest;
-import io.quorumq.v1.Record;
 import io.quorumq.v1.Settlement;
 import io.quorumq.v1.TransactRequest;
 import io.quorumq.v1.TransactResponse;
@@ -11,6 +10,7 @@ import io.quorumq.v1.TransactionEnd;
 import io.quorumq.v1.TransactionServiceGrpc;
 import io.quorumq.v1.TransactionState;
 import java.time.Duration;
+import java.util.ArrayList;
 import java.util.Collection;
 import java.util.List;
 import java.util.Map;
@@ -53,6 +53,9 @@ public final class Transaction implements AutoCloseable {
   /** Is held for the duration of a request, because steps must not overlap. */
   private final Object lock = new Object();
 
+  /** The operations of the client's telemetry, which end with the transaction. */
+  private final List<Instrumentation.Sending> sendings = new ArrayList<>();
+
   private Future<?> announcement;
   private StepBuffer buffer = new StepBuffer();
   private int steps;
@@ -82,9 +85,13 @@ public final class Transaction implements AutoCloseable {
    * when 1 MiB is buffered, until that is stored.
    */
   public void send(String topic, OutgoingRecord record) {
-    Record message = withoutDedupId(record).toMessage();
+    OutgoingRecord encoded = encode(record);
     requireNonNull(topic, "topic");
-    add(() -> buffer.addRecord(topic, record.partition, message));
+    add(() -> {
+      OutgoingRecord sent =
+          cluster.telemetry == null ? encoded : track(cluster.telemetry.startSend(topic, encoded));
+      buffer.addRecord(topic, sent.partition, sent.toMessage());
+    });
   }
 
   /**
@@ -92,9 +99,15 @@ public final class Transaction implements AutoCloseable {
    * routes to the queue that the subject names. Otherwise, it is like {@link #send}.
    */
   public void publish(String exchange, OutgoingRecord record) {
-    Record message = withoutDedupId(record).routed();
+    OutgoingRecord encoded = encode(record).requireRoutable();
     requireNonNull(exchange, "exchange");
-    add(() -> buffer.addPublish(namespace, exchange, message));
+    add(() -> {
+      OutgoingRecord sent =
+          cluster.telemetry == null
+              ? encoded
+              : track(cluster.telemetry.startPublish(exchange, encoded));
+      buffer.addPublish(namespace, exchange, sent.toMessage());
+    });
   }
 
   /**
@@ -181,9 +194,14 @@ public final class Transaction implements AutoCloseable {
     }
   }
 
-  private static OutgoingRecord withoutDedupId(OutgoingRecord record) {
+  private OutgoingRecord encode(OutgoingRecord record) {
     Arguments.require(!record.hasDedupId(), "a record in a transaction cannot have a dedup id");
-    return record;
+    return cluster.values.encode(record);
+  }
+
+  private OutgoingRecord track(Instrumentation.Sending sending) {
+    sendings.add(sending);
+    return sending.record();
   }
 
   private void throwFailure() {
@@ -391,6 +409,8 @@ public final class Transaction implements AutoCloseable {
     announcement.cancel(false);
     resources.transactions.remove(this);
     owners.release(owner, error, lingers);
+    sendings.forEach(sending -> sending.endWithTransaction(id, error));
+    sendings.clear();
     resolved.complete(null);
   }
 

@@ -43,7 +43,8 @@ class LedgerTest {
 
   private static List<StoredRecord> stored(int count) {
     return IntStream.range(0, count)
-        .mapToObj(offset -> new StoredRecord("topic", 0, offset, 0, Record.getDefaultInstance()))
+        .mapToObj(offset ->
+            new StoredRecord(Values.JSON, "topic", 0, offset, 0, Record.getDefaultInstance()))
         .toList();
   }
 

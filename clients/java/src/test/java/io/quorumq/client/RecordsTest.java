@@ -34,7 +34,8 @@ class RecordsTest {
     Batch batch = new Batch(1, 0);
     Stream.of(records).forEach(record -> batch.add(record, record.size(), 100_000));
     RecordBatch parsed = RecordBatch.parseFrom(batch.toMessage(compression).toByteString());
-    return StoredRecord.decode("topic", Delivery.newBuilder().setBatch(parsed).build());
+    return StoredRecord.decode(
+        Values.JSON, "topic", Delivery.newBuilder().setBatch(parsed).build());
   }
 
   @Test
@@ -78,7 +79,7 @@ class RecordsTest {
     batch.add(record, record.size(), 100_000);
     var understated = batch.toMessage(Compression.ZSTD).toBuilder().setUncompressedBytes(100);
     Delivery delivery = Delivery.newBuilder().setBatch(understated).build();
-    assertThrows(CorruptException.class, () -> StoredRecord.decode("topic", delivery));
+    assertThrows(CorruptException.class, () -> StoredRecord.decode(Values.JSON, "topic", delivery));
   }
 
   @Test
