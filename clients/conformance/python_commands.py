@@ -9,9 +9,10 @@ import tracemalloc
 from base64 import b64decode
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from itertools import count
 from time import perf_counter
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from google.protobuf.json_format import MessageToDict, ParseDict
 from google.protobuf.message import Message
@@ -20,6 +21,7 @@ import quorumq
 from clients.conformance.driver import Json
 from clients.conformance.python_routing import RoutingCommands
 from clients.conformance.python_schedules import ScheduleCommands
+from clients.conformance.python_services import CsvCodec, ServiceCommands, sample_value
 from clients.conformance.python_transactions import TransactionCommands
 from clients.conformance.python_values import (
     decode_header,
@@ -30,13 +32,18 @@ from clients.conformance.python_values import (
 )
 from quorumq.errors import BufferFull
 from quorumq.partitioner import full_slot_map, partition_of
+from quorumq.testing.launcher import ClusterError
+from quorumq.testing.real_cluster import Cluster
 from quorumq.v1.admin_pb2 import SubscriptionConfig, TopicConfig
 
-REPORTED = (quorumq.QuorumqError, ValueError, TypeError)
+if TYPE_CHECKING:
+    from clients.conformance.python_telemetry import RecordedTelemetry
+
+REPORTED = (quorumq.QuorumqError, ClusterError, ValueError, TypeError)
 _SENDS_PER_TURN = 256
 
 
-class PythonCommands(RoutingCommands, ScheduleCommands, TransactionCommands):
+class PythonCommands(RoutingCommands, ScheduleCommands, ServiceCommands, TransactionCommands):
     """Holds the objects that the suite has opened. `emit` writes an event."""
 
     def __init__(self, emit: Callable[[Json], None]) -> None:
@@ -46,8 +53,11 @@ class PythonCommands(RoutingCommands, ScheduleCommands, TransactionCommands):
         self._readers: dict[str, quorumq.Reader] = {}
         self._consumers: dict[str, quorumq.Consumer] = {}
         self._records: dict[int, quorumq.ConsumedRecord] = {}
-        self._handlers: dict[int, asyncio.Future[str | None]] = {}
+        self._handlers: dict[int, asyncio.Future[Json]] = {}
         self._transactions: dict[str, quorumq.Transaction] = {}
+        self._runners: dict[str, tuple[quorumq.Runner, quorumq.Client]] = {}
+        self._clusters: dict[str, Cluster] = {}
+        self._telemetry: dict[str, RecordedTelemetry] = {}
         self._tokens = count(1)
 
     async def partition(self, key: str, partitions: int, hash_slots: int) -> Json:
@@ -55,7 +65,17 @@ class PythonCommands(RoutingCommands, ScheduleCommands, TransactionCommands):
         return {"partition": partition_of(b64decode(key), slot_map)}
 
     async def client_open(self, client: str, **options: Any) -> None:
+        if options.pop("codec", None):
+            options["codec"] = CsvCodec()
+        if options.pop("telemetry", False):
+            from clients.conformance.python_telemetry import RecordedTelemetry  # It is slow.
+
+            self._telemetry[client] = RecordedTelemetry()
+            options |= self._telemetry[client].options
         self._clients[client] = await quorumq.connect(**options)
+
+    async def client_telemetry(self, client: str) -> Json:
+        return self._telemetry[client].report()
 
     async def client_close(self, client: str) -> None:
         await self._clients[client].close()
@@ -65,6 +85,9 @@ class PythonCommands(RoutingCommands, ScheduleCommands, TransactionCommands):
     async def admin_create_topic(self, client: str, topic: str, config: Json) -> Json:
         settings = _settings(config, TopicConfig())
         return MessageToDict(await self._clients[client].admin.create_topic(topic, **settings))
+
+    async def admin_declare_topic(self, client: str, topic: str, config: Json) -> None:
+        await self._clients[client].admin.declare_topic(topic, **_settings(config, TopicConfig()))
 
     async def admin_alter_topic(
         self, client: str, topic: str, config: Json, allow_data_loss: bool = False
@@ -95,6 +118,13 @@ class PythonCommands(RoutingCommands, ScheduleCommands, TransactionCommands):
             **_settings(config, SubscriptionConfig()),
         )
         return MessageToDict(created)
+
+    async def admin_declare_subscription(
+        self, client: str, topic: str, subscription: str, config: Json, start: Any = "latest"
+    ) -> None:
+        settings = _settings(config, SubscriptionConfig())
+        admin = self._clients[client].admin
+        await admin.declare_subscription(topic, subscription, start=decode_start(start), **settings)
 
     async def admin_alter_subscription(
         self, client: str, topic: str, subscription: str, config: Json
@@ -198,18 +228,22 @@ class PythonCommands(RoutingCommands, ScheduleCommands, TransactionCommands):
         return {"record": self._register(records[0]) if records else None}
 
     async def consumer_run(self, consumer: str, concurrency: int) -> None:
-        async def handle(record: quorumq.ConsumedRecord) -> None:
-            leased = self._register(record)
-            finished = self._handlers[leased["token"]] = asyncio.get_running_loop().create_future()
-            self._emit({"event": "handle", "consumer": consumer, "record": leased})
-            if (failure := await finished) is not None:
-                raise RuntimeError(failure)
-
+        handle = partial(self._handle, {"consumer": consumer})
         await self._consumers[consumer].run(handle, concurrency=concurrency)
 
-    async def handler_finish(self, token: int, failure: str | None = None) -> None:
+    async def _handle(self, event: Json, record: quorumq.ConsumedRecord) -> Json:
+        """Returns the arguments of `handler.finish`, or raises its failure."""
+        leased = self._register(record)
+        finished = self._handlers[leased["token"]] = asyncio.get_running_loop().create_future()
+        self._emit({"event": "handle", "record": leased, **event})
+        ending: Json = await finished
+        if (failure := ending.get("failure")) is not None:
+            raise RuntimeError(failure)
+        return ending
+
+    async def handler_finish(self, token: int, **ending: Any) -> None:
         if not (finished := self._handlers.pop(token)).done():
-            finished.set_result(failure)
+            finished.set_result(ending)
 
     async def record_settle(
         self, token: int, action: str, confirm: bool = False, **arguments: Any
@@ -235,7 +269,15 @@ class PythonCommands(RoutingCommands, ScheduleCommands, TransactionCommands):
     # Benchmarks. The loops are those of the scenarios `produce`, `latency` and `queue-drain`.
 
     async def bench_produce(self, producer: str, records: int, value_bytes: int) -> Json:
-        sender, value, began = self._producers[producer], os.urandom(value_bytes), perf_counter()
+        return await self._produce(producer, records, os.urandom(value_bytes))
+
+    async def bench_produce_values(
+        self, producer: str, records: int, value_bytes: int, type: str
+    ) -> Json:
+        return await self._produce(producer, records, sample_value(type, value_bytes))
+
+    async def _produce(self, producer: str, records: int, value: object) -> Json:
+        sender, began = self._producers[producer], perf_counter()
         for sent in range(0, records, _SENDS_PER_TURN):
             for _ in range(min(_SENDS_PER_TURN, records - sent)):
                 sender.send(value)

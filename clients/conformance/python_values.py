@@ -9,6 +9,7 @@ import quorumq
 from clients.conformance.driver import Json
 from quorumq import errors
 from quorumq.offsets import Start
+from quorumq.testing.launcher import ClusterError
 from quorumq.v1 import records_pb2
 
 _HEADER_TYPES = {
@@ -44,13 +45,18 @@ _ERROR_CLASSES: tuple[tuple[type[Exception], str], ...] = (
     (errors.PermissionDenied, "PermissionDenied"),
     (errors.Corrupt, "Corrupt"),
     (errors.InternalError, "Internal"),
+    (errors.HandlerFailed, "HandlerFailed"),
+    (errors.InvalidBody, "InvalidBody"),
 )
 
 
 def encode_error(error: Exception) -> Json:
     """Returns the ERROR of a library error or a rejected argument."""
     if not isinstance(error, quorumq.QuorumqError):
-        return {"class": "Argument", "message": str(error)}
+        return {
+            "class": "Error" if isinstance(error, ClusterError) else "Argument",
+            "message": str(error),
+        }
     fields = {
         "class": next((name for kind, name in _ERROR_CLASSES if isinstance(error, kind)), "Error"),
         "reason": error.reason,

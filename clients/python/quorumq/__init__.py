@@ -36,6 +36,8 @@ Continue with `help(quorumq.Producer)` and so on. Their examples assume a connec
     Transaction                 Send and acknowledge records atomically.
     Admin                       Manage topics, subscriptions and nodes.
     Routing                     Manage exchanges and queues, and publish to them.
+    Status                      Answer a readiness probe.
+    Codec                       Send values in another format than JSON.
     errors                      Handle failures.
 
 Keys and values are bytes. A value can also be sent as a str or as JSON; see `Producer.put`. A
@@ -45,13 +47,14 @@ the Unix epoch.
 
 # Inside, client.py opens everything on one connection.py, which reaches nodes by a channel.py.
 # In reading order:
-#   producing   producer.py, accumulator.py, batching.py, delivery.py, produce_link.py, wire.py
+#   producing   producer.py, accumulator.py, batching.py, delivery.py, produce_link.py, wire.py,
+#               senders.py
 #   reading     reader.py, fetching.py, read_batch.py
 #   consuming   consumer.py, consume_link.py, inbox.py, consumed.py, settling.py, light_stream.py
 #   running     runner.py, typed_handler.py, values.py, body_types.py, pydantic_values.py
 #   transacting transaction.py, transaction_{steps,inputs,owners}.py, enlisting.py, rewinding.py
 #   security    security_options.py, channel_security.py, tls_files.py, tls_diagnosis.py
-#   tracing     otel.py
+#   observing   status.py, outage.py, otel.py
 #   blocking    blocking.py, loop_thread.py
 #   exit, fork  client_guard.py, forking.py, h2_channel.py, h2_connection.py
 
@@ -103,6 +106,11 @@ from quorumq.runner import Runner as Runner
 from quorumq.schedules import Schedules as Schedules
 from quorumq.security import Security as Security
 from quorumq.servers import DEFAULT_SERVERS as DEFAULT_SERVERS
+from quorumq.status import ConsumerStatus as ConsumerStatus
+from quorumq.status import Status as Status
+from quorumq.stubs import StubChannel as StubChannel
 from quorumq.transaction import Transaction as Transaction
+from quorumq.values import Codec as Codec
+from quorumq.values import JsonCodec as JsonCodec
 
 __version__ = "0.10.0.dev0"

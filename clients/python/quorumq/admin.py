@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from datetime import timedelta
 from typing import Any, Literal, Protocol
@@ -20,7 +19,7 @@ from quorumq.arguments import (
 )
 from quorumq.channel import MESSAGE_BYTES_MAX, Method
 from quorumq.connection import Connection
-from quorumq.errors import AlreadyExists, PermissionDenied
+from quorumq.errors import PermissionDenied
 from quorumq.merged_pages import merged_summary, merged_trace
 from quorumq.offsets import Start, start_position
 from quorumq.records import Record, record_of
@@ -36,8 +35,6 @@ from quorumq.v1 import (
 
 PAGE_SIZE = 1000
 _MATCHES_MAX = 20
-
-_log = logging.getLogger("quorumq")
 
 
 class _PageRequest(Protocol):
@@ -127,6 +124,7 @@ class Admin(ServiceCalls):
         partitions: int = 1,
         config: pb.TopicConfig | None = None,
         validate_only: bool = False,
+        keep_existing: bool = False,
         **settings: int | timedelta | str,
     ) -> pb.TopicInfo:
         """Creates a topic, unless it already exists with the same settings.
@@ -139,6 +137,7 @@ class Admin(ServiceCalls):
             partitions: 1 to 1,000. The number can be raised later, but not lowered.
             config: A TopicConfig message, whose fields override the other arguments.
             validate_only: Whether to check the request without creating anything.
+            keep_existing: Whether an existing topic may have other settings; see `declare_topic`.
             **settings: Fields of TopicConfig, such as `retention_ms`, `retention_bytes`,
                 `replication_factor` and `compaction`. By default, records are kept forever.
 
@@ -149,7 +148,9 @@ class Admin(ServiceCalls):
         wanted = config_message(pb.TopicConfig, {"partitions": partitions, **settings})
         if config is not None:
             wanted.MergeFrom(config)
-        request = pb.CreateTopicRequest(name=name, config=wanted, validate_only=validate_only)
+        request = pb.CreateTopicRequest(
+            name=name, config=wanted, validate_only=validate_only, keep_existing=keep_existing
+        )
         response = await self._call(methods.CREATE_TOPIC, request)
         if not validate_only:
             self._connection.created(name)
@@ -159,12 +160,9 @@ class Admin(ServiceCalls):
         """Creates a topic if it is missing, with the options of `create_topic`.
 
         An existing topic keeps its settings, so an application can call this at each start, also
-        after an operator has changed one. A difference is logged at the level INFO.
+        after an operator has changed one. Any right on the topic then suffices.
         """
-        try:
-            await self.create_topic(name, **options)
-        except AlreadyExists as error:
-            _log.info("Topic %s keeps its settings: %s", name, error.message)
+        await self.create_topic(name, keep_existing=True, **options)
 
     async def alter_topic(
         self,
@@ -344,6 +342,7 @@ class Admin(ServiceCalls):
         kind: Literal["stream", "queue"] | pb.SubscriptionKind,
         start: Start | None = None,
         config: pb.SubscriptionConfig | None = None,
+        keep_existing: bool = False,
         **settings: int | timedelta | str,
     ) -> pb.SubscriptionInfo:
         """Creates a subscription of a topic, unless it already exists with the same settings.
@@ -355,6 +354,7 @@ class Admin(ServiceCalls):
                 the records that the topic already has, unless that would delete them: the first
                 subscription of a topic with `retention_consumed` receives them.
             config: A SubscriptionConfig message, whose fields override the other arguments.
+            keep_existing: Whether an existing subscription may have other settings.
             **settings: Fields of SubscriptionConfig.
 
         The main settings of a queue are:
@@ -378,7 +378,9 @@ class Admin(ServiceCalls):
         wanted = config_message(pb.SubscriptionConfig, {"kind": number, **settings})
         if config is not None:
             wanted.MergeFrom(config)
-        request = pb.CreateSubscriptionRequest(topic=topic, name=name, config=wanted)
+        request = pb.CreateSubscriptionRequest(
+            topic=topic, name=name, config=wanted, keep_existing=keep_existing
+        )
         if start is not None:
             request.start.CopyFrom(start_position(start))
         return (await self._call(methods.CREATE_SUBSCRIPTION, request)).subscription
@@ -391,15 +393,10 @@ class Admin(ServiceCalls):
         An existing subscription keeps its settings and its position, as with `declare_topic`.
 
         Raises:
-            AlreadyExists: The subscription exists, but is of the other kind.
+            AlreadyExists: The subscription is of the other kind, or lacks the `ordered_by_key` or
+                `message_groups` that the call asks for.
         """
-        try:
-            await self.create_subscription(topic, name, kind=kind, **options)
-        except AlreadyExists as error:
-            for existing in await self.list_subscriptions(topic):
-                if existing.name == name and existing.config.kind != _KINDS.get(kind, kind):
-                    raise
-            _log.info("Subscription %s of %s keeps its settings: %s", name, topic, error.message)
+        await self.create_subscription(topic, name, kind=kind, keep_existing=True, **options)
 
     async def alter_subscription(
         self,

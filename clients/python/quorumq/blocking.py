@@ -41,7 +41,7 @@ from quorumq.arguments import (
 )
 from quorumq.batching import RecordFuture
 from quorumq.channel_security import ChannelSecurity
-from quorumq.client import Client, connect_with, security_for, spans_of
+from quorumq.client import Client, Plugins, connect_with, security_for
 from quorumq.consumed import Action, ConsumedRecord, HeldRecords, RecordHolder
 from quorumq.consumer import Consumer
 from quorumq.errors import Closed
@@ -75,15 +75,17 @@ from quorumq.security import Security
 from quorumq.security_options import ConnectOptions, FilePath, Token
 from quorumq.servers import bootstrap_endpoints
 from quorumq.settling import Settler
+from quorumq.status import Status
+from quorumq.stubs import BlockingStubChannel
 from quorumq.transaction import Transaction
-from quorumq.values import Value
+from quorumq.values import Codec, Value
 
 if TYPE_CHECKING:
+    from opentelemetry.metrics import MeterProvider
     from opentelemetry.trace import TracerProvider
-
-    from quorumq.otel import MessagingSpans
 else:
-    TracerProvider = Any  # typing.get_type_hints(connect) must work without OpenTelemetry.
+    # typing.get_type_hints(connect) must work without OpenTelemetry.
+    MeterProvider = TracerProvider = Any
 
 FETCHED_TOGETHER = 500  # records
 
@@ -673,7 +675,6 @@ class BlockingConsumer(Blocking[Consumer]):
         check_plain_function("on_error", on_error)
         check_positive("concurrency", concurrency)
         calls = _ThreadCalls(handler, on_error, stop=self.stop)
-        spans = self._there._spans
 
         def call_handler(record: ConsumedRecord) -> BaseException | None:
             # The record may have waited for a free thread.
@@ -686,7 +687,7 @@ class BlockingConsumer(Blocking[Consumer]):
 
             async def handle(record: ConsumedRecord) -> None:
                 self._cross(record)
-                call = call_handler if spans is None else spans.in_current_context(call_handler)
+                call = self._there._for_thread(call_handler)
                 error = await wait_for_thread(threads.submit(call, record))
                 if isinstance(error, Exception):
                     raise error
@@ -736,7 +737,8 @@ class BlockingClient(Blocking[Client]):
 
     Use it with `with`, or call `close`. It creates a `BlockingProducer`, `BlockingReader`,
     `BlockingConsumer` or `BlockingTransaction`, each of which has an example. The attributes
-    `admin`, `routing`, `security`, `schedules`, `policies`, `mirrors` and `mqtt` are blocking too.
+    `admin`, `routing`, `security`, `schedules`, `policies`, `mirrors`, `mqtt` and `channel` are
+    blocking too.
     """
 
     producer = making(Client.producer, BlockingProducer)
@@ -749,6 +751,8 @@ class BlockingClient(Blocking[Client]):
     request = waiting(Client.request)
     reply = waiting(Client.reply)
     reply_error = waiting(Client.reply_error)
+    _status = waiting(Client.status)
+    _watch_status = iterating(Client.watch_status)
     _exit = closing(Client.__aexit__)
 
     def __init__(self, there: Client, thread: LoopThread) -> None:
@@ -767,6 +771,33 @@ class BlockingClient(Blocking[Client]):
         self.mirrors._reopen = self._reopen_mirrors
         self.mqtt = BlockingMqtt(there.mqtt, thread)
         self.mqtt._reopen = self._reopen_mqtt
+        self.channel = BlockingStubChannel(there.channel, thread)
+        self.channel._reopen = self._reopen_channel
+
+    def decode[T](self, record: ConsumedRecord | Record, kind: type[T]) -> T:
+        """Returns a record's value as the type `kind`. Raises InvalidBody."""
+        return self._there.decode(record, kind)
+
+    def status(self) -> Status:
+        """Returns whether the client and its consumers can work; see `quorumq.Client.status`."""
+        try:
+            return self._status()
+        except Closed as error:
+            return Status(error)
+
+    def watch_status(self) -> Iterator[Status]:
+        """Yields the status and each change of it, and ends after the client is closed."""
+        try:
+            for status in self._watch_status():
+                yield status
+                if isinstance(status.error, Closed):
+                    return
+        except Closed as error:
+            yield Status(error)
+
+    def _reopen_channel(self) -> BlockingStubChannel:
+        thread = self._own_thread()
+        return BlockingStubChannel(self._there.channel, thread)
 
     def _reopen_admin(self) -> BlockingAdmin:
         thread = self._own_thread()
@@ -841,7 +872,9 @@ def connect(
     user: str | None = None,
     password: str | None = None,
     password_file: FilePath | None = None,
+    codec: Codec | None = None,
     tracer_provider: TracerProvider | None = None,
+    meter_provider: MeterProvider | None = None,
 ) -> BlockingClient:
     """Connects to a cluster and returns a `BlockingClient`.
 
@@ -866,24 +899,24 @@ def connect(
         password_file=password_file,
     )
     security = security_for(endpoints, options.over(ConnectOptions.from_environment()))
-    return _open(endpoints, security, timeout_s, spans_of(tracer_provider))
+    return _open(endpoints, security, timeout_s, Plugins.of(codec, tracer_provider, meter_provider))
 
 
 def _open(
     endpoints: Sequence[str],
     security: ChannelSecurity,
     timeout_s: float | None,
-    spans: MessagingSpans | None,
+    plugins: Plugins,
 ) -> BlockingClient:
     thread = LoopThread()
     try:
-        client = thread.run(_connected(endpoints, security, timeout_s, spans))
+        client = thread.run(_connected(endpoints, security, timeout_s, plugins))
     except BaseException:
         thread.close()
         raise
     blocking = BlockingClient(client, thread)
     # A child waits for no node here, so that its first call keeps its own timeout and errors.
-    blocking._reopen = lambda: _open(endpoints, security, None, spans)
+    blocking._reopen = lambda: _open(endpoints, security, None, plugins)
     return blocking
 
 
@@ -891,6 +924,6 @@ async def _connected(
     endpoints: Sequence[str],
     security: ChannelSecurity,
     timeout_s: float | None,
-    spans: MessagingSpans | None,
+    plugins: Plugins,
 ) -> Client:
-    return await connect_with(endpoints, security, timeout_s=timeout_s, spans=spans)
+    return await connect_with(endpoints, security, timeout_s=timeout_s, plugins=plugins)

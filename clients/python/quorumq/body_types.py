@@ -16,11 +16,9 @@ from typing import (
     get_origin,
 )
 
-Decoder = Callable[[bytes | None], object]
+from quorumq.errors import InvalidBody
 
-
-class InvalidBody(ValueError):
-    """A record's body does not match the annotation of its handler."""
+Decoder = Callable[[bytes | None], Any]
 
 
 def alternatives(annotation: Any) -> Iterator[Any]:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Generator, Mapping, Sequence
+from collections.abc import AsyncIterator, Coroutine, Generator, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from random import Random
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Self, cast
 
 from quorumq.admin import Admin
 from quorumq.arguments import (
@@ -45,19 +46,24 @@ from quorumq.routing import Routing
 from quorumq.schedules import Schedules
 from quorumq.security import Security
 from quorumq.security_options import ConnectOptions, FilePath, Token
+from quorumq.senders import Senders
 from quorumq.servers import bootstrap_endpoints, unreachable_hint
+from quorumq.status import Status, StatusChecks
 from quorumq.stream_positions import PartitionListener
+from quorumq.stubs import StubChannel
 from quorumq.transaction import Transaction
 from quorumq.transaction_owners import TransactionOwners
 from quorumq.v1 import messaging_pb2
-from quorumq.values import Value
+from quorumq.values import JSON, Codec, Value, checked_codec, decoder_for
 
 if TYPE_CHECKING:
+    from opentelemetry.metrics import MeterProvider
     from opentelemetry.trace import TracerProvider
 
-    from quorumq.otel import MessagingSpans
+    from quorumq.otel import Telemetry
 else:
-    TracerProvider = Any  # typing.get_type_hints(connect) must work without OpenTelemetry.
+    # typing.get_type_hints(connect) must work without OpenTelemetry.
+    MeterProvider = TracerProvider = Any
 
 ABORT_TIMEOUT_MS = 1_000
 
@@ -87,22 +93,25 @@ class Client:
         policies: Settings that apply by name pattern; see `Policies`.
         mirrors: Replication from other clusters and brokers; see `Mirrors`.
         mqtt: MQTT sessions, retained messages and mappings; see `Mqtt`.
+        channel: The channel for the generated gRPC stubs; see `StubChannel`.
     """
 
-    def __init__(self, connection: Connection, spans: MessagingSpans | None = None) -> None:
+    def __init__(self, connection: Connection, telemetry: Telemetry | None = None) -> None:
         self.connection = connection
-        self._spans = spans
+        self._telemetry = telemetry
         self.admin = Admin(connection)
         self.security = Security(connection)
-        self.routing = Routing(connection)
+        self.routing = (Routing if telemetry is None else telemetry.routing)(connection)
         self.schedules = Schedules(connection)
         self.policies = Policies(connection)
         self.mirrors = Mirrors(connection)
         self.mqtt = Mqtt(connection)
+        self.channel = StubChannel(connection)
         self._producers: list[Producer] = []
         self._readers: list[Reader] = []
         self._consumers: list[Consumer] = []
-        self._senders: dict[str, Producer] = {}  # by topic, of `send`
+        self._senders = Senders(self._new_sender)
+        self._status_checks = StatusChecks(connection, self._open_consumers)
         self._transaction_owners = TransactionOwners(connection)
         self._requests = Requests(
             connection,
@@ -149,7 +158,7 @@ class Client:
         Raises:
             ValueError: An option is out of range, or a named producer is not idempotent.
         """
-        new_producer = Producer if self._spans is None else self._spans.producer
+        new_producer = Producer if self._telemetry is None else self._telemetry.producer
         producer = new_producer(
             self.connection,
             topic,
@@ -164,6 +173,13 @@ class Client:
             open_timeout_ms=open_timeout_ms,
             kafka_key_hash=kafka_key_hash,
         )
+        return self._adopt(producer)
+
+    def _new_sender(self, topic: str) -> Producer:
+        """`send` has its own span, which includes opening the producer."""
+        return self._adopt(Producer(self.connection, topic, linger_ms=0))
+
+    def _adopt(self, producer: Producer) -> Producer:
         self._producers = [other for other in self._producers if not other._ended]
         self._producers.append(producer)
         return producer
@@ -248,7 +264,8 @@ class Client:
             on_assigned: A plain function, called with each stream partition that is gained.
             on_revoked: A plain function, called with each stream partition that is lost.
         """
-        consumer = Consumer(
+        new_consumer = Consumer if self._telemetry is None else self._telemetry.consumer
+        consumer = new_consumer(
             self.connection,
             topic,
             subscription,
@@ -265,11 +282,11 @@ class Client:
             on_assigned=on_assigned,
             on_revoked=on_revoked,
         )
-        if self._spans is not None:
-            consumer._trace_with(self._spans)
-        self._consumers = [other for other in self._consumers if not other.closed]
-        self._consumers.append(consumer)
+        self._consumers = [*self._open_consumers(), consumer]
         return consumer
+
+    def _open_consumers(self) -> list[Consumer]:
+        return [consumer for consumer in self._consumers if not consumer.closed]
 
     @names_arguments
     def transaction(
@@ -294,7 +311,7 @@ class Client:
         Raises:
             ValueError: A timeout is out of range.
         """
-        new_transaction = Transaction if self._spans is None else self._spans.transaction
+        new_transaction = Transaction if self._telemetry is None else self._telemetry.transaction
         return new_transaction(
             self.connection,
             self._transaction_owners,
@@ -320,7 +337,7 @@ class Client:
         """Sends one record to a topic, waits until it is stored, and returns its position.
 
         This suits occasional records; use `producer` for throughput. The client keeps an idempotent
-        producer for each topic until it is closed, so concurrent calls share batches.
+        producer for each of the last 1,000 topics, so concurrent calls share batches.
 
         If the topic has been deleted and created again, the record goes to the new topic.
 
@@ -334,46 +351,38 @@ class Client:
             QuorumqError: The other errors of `Producer.send_and_wait`.
         """
         deadline = None if timeout_ms is None else deadline_after("timeout_ms", timeout_ms)
-        fields: dict[str, Any] = {
-            "key": key,
-            "headers": headers,
-            "partition": partition,
-            "timestamp_ms": timestamp_ms,
-            "dedup_id": dedup_id,
-            "options": options,
-        }
-        first_error: QuorumqError | None = None
-        while True:
-            producer = self._senders.get(topic)
-            if producer is None or producer.closed:
-                producer = self._senders[topic] = self.producer(topic, linger_ms=0)
-            try:
-                if deadline is not None:
-                    return await producer._send_until(deadline, value, **fields)
-                await producer.start()
-                return await producer.send_and_wait(value, **fields)
-            except QuorumqError as error:
-                if first_error is not None and not first_error.outcome_known:
-                    raise first_error from error  # The former topic may have stored the record.
-                if first_error is not None or not producer._end_if_topic_is_gone():
-                    raise
-                first_error = error
+        send = partial(
+            self._senders.send,
+            topic,
+            value,
+            deadline,
+            key=key,
+            partition=partition,
+            timestamp_ms=timestamp_ms,
+            dedup_id=dedup_id,
+            options=options,
+        )
+        if self._telemetry is None:
+            return await send(headers=headers)
+        return await self._telemetry.send(topic, headers, send)
 
-    async def request(
+    async def request[R = Record](
         self,
         topic: str,
         value: Value,
         *,
         reply_topic: str,
+        reply_type: type[R] | None = None,
         key: bytes | None = None,
         headers: Headers = (),
         timeout_ms: Duration = 30_000,
-    ) -> Record:
+    ) -> R:
         """Sends a record to `topic` and returns the reply, which a consumer sends with `reply`.
 
         Args:
             reply_topic: An existing topic other than `topic`. Clients can share it, but each then
                 reads all its replies.
+            reply_type: The type of the reply's value, which is then returned instead of the record.
             timeout_ms: The time limit for sending the request and receiving the reply. The request
                 expires with it, so that queues do not deliver it later.
 
@@ -381,9 +390,11 @@ class Client:
             RequestTimeout: No reply arrived in time. Unless the error's `outcome_known` is true,
                 a consumer may have received the request.
             HandlerFailed: The responder reported an error; see `reply_error`.
+            InvalidBody: The reply is not a `reply_type`.
             TopicNotFound: One of the topics does not exist.
         """
-        return await self._requests.ask(
+        decode = None if reply_type is None else decoder_for(reply_type, self.connection.codec)
+        reply = await self._requests.ask(
             topic,
             value,
             reply_topic=reply_topic,
@@ -391,6 +402,11 @@ class Client:
             headers=headers,
             timeout_s=seconds("timeout_ms", timeout_ms),
         )
+        return cast("R", reply if decode is None else decode(reply.value))
+
+    def decode[T](self, record: ConsumedRecord | Record, kind: type[T]) -> T:
+        """Returns a record's value as the type `kind`, as a `Runner` would. Raises InvalidBody."""
+        return cast("T", decoder_for(kind, self.connection.codec)(record.value))
 
     @names_arguments
     async def reply(
@@ -457,9 +473,9 @@ class Client:
             max_message_bytes=MESSAGE_BYTES_MAX,
         )
         pulling = pull(self.connection, request, timeout_s=seconds("timeout_ms", timeout_ms))
-        if self._spans is None:
+        if self._telemetry is None:
             return await pulling
-        return await self._spans.receive(topic, subscription, pulling)
+        return await self._telemetry.receive(topic, subscription, pulling)
 
     @names_arguments
     async def settle(
@@ -493,6 +509,21 @@ class Client:
             reason=reason,
             timeout_s=seconds("timeout_ms", timeout_ms),
         )
+
+    async def status(self) -> Status:
+        """Returns whether the client and its consumers can work, for a readiness probe.
+
+        The first call starts a check of the cluster every 2 seconds, and waits up to 5 seconds for
+        the first result. Later calls return at once. The failure of one node changes nothing.
+        """
+        return await self._status_checks.status()
+
+    def watch_status(self) -> AsyncIterator[Status]:
+        """Yields the status, and then again whenever a `ready` or the reason of an error changes.
+
+        It ends after the status whose error is Closed.
+        """
+        return self._status_checks.watch()
 
     async def close(self) -> None:
         """Closes the client with its producers, readers and consumers.
@@ -577,6 +608,31 @@ class Client:
             await self.connection.guard.stop()
 
 
+@dataclass(frozen=True, slots=True)
+class Plugins:
+    """The objects of the program that a client calls."""
+
+    codec: Codec = JSON
+    telemetry: Telemetry | None = None
+
+    @classmethod
+    def of(
+        cls,
+        codec: Codec | None = None,
+        tracer_provider: TracerProvider | None = None,
+        meter_provider: MeterProvider | None = None,
+    ) -> Plugins:
+        """Imports OpenTelemetry only if there is a provider."""
+        if tracer_provider is None and meter_provider is None:
+            return cls(checked_codec(codec))
+        from quorumq.otel import Telemetry
+
+        return cls(checked_codec(codec), Telemetry(tracer_provider, meter_provider))
+
+
+_NO_PLUGINS = Plugins()
+
+
 class Connecting:
     """The result of `connect`. Use it with `async with` or `await` to obtain the `Client`."""
 
@@ -615,7 +671,9 @@ def connect(
     user: str | None = None,
     password: str | None = None,
     password_file: FilePath | None = None,
+    codec: Codec | None = None,
     tracer_provider: TracerProvider | None = None,
+    meter_provider: MeterProvider | None = None,
     channels: ChannelFactory | None = None,
     rng: Random | None = None,
 ) -> Connecting:
@@ -628,18 +686,18 @@ def connect(
     Args:
         servers: "host:port,host:port" or a list. One reachable node is enough. The default is the
             variable QUORUMQ_SERVERS, or else the addresses of `quorumq dev`.
-        tls: Whether to use TLS. Each of the next four options implies it.
-        ca_file, server_name: The CAs to trust instead of the system's, and the name to verify.
-        cert_file, key_file: A client certificate and its private key.
+        tls, cert_file, key_file: Whether to use TLS, and a client certificate, which implies it.
+        ca_file, server_name: Replace the system's CAs and the name to verify. Both imply TLS.
         token, token_file: An access token. `token` can be a function, which runs on the event loop
             before every call and so should cache its result.
         user, password, password_file: A user name and its password, instead of a token.
-        tracer_provider: An OpenTelemetry provider, which turns tracing on.
+        codec: A `Codec` for the values other than bytes, str and None. The default is JSON.
+        tracer_provider, meter_provider: OpenTelemetry providers, which turn on spans and metrics.
         channels, rng: Replacements for the transport and the random generator, for simulations.
     """
     endpoints = bootstrap_endpoints(servers)
     timeout_s = seconds("timeout_ms", timeout_ms)
-    spans = spans_of(tracer_provider)
+    plugins = Plugins.of(codec, tracer_provider, meter_provider)
     options = ConnectOptions(
         tls=tls,
         ca_file=ca_file,
@@ -654,20 +712,11 @@ def connect(
     )
     if channels is None:
         security = security_for(endpoints, options.over(ConnectOptions.from_environment()))
-        return connect_with(endpoints, security, timeout_s=timeout_s, rng=rng, spans=spans)
+        return connect_with(endpoints, security, timeout_s=timeout_s, rng=rng, plugins=plugins)
     if options.given():
         raise ValueError("TLS and credential options cannot be combined with `channels`")
     # An in-process broker or a simulation does not outlive its event loop, so it needs no guard.
-    return Connecting(_connected(endpoints, timeout_s, channels, rng, spans, guard=False))
-
-
-def spans_of(tracer_provider: TracerProvider | None) -> MessagingSpans | None:
-    """Imports OpenTelemetry only if there is a provider."""
-    if tracer_provider is None:
-        return None
-    from quorumq.otel import MessagingSpans
-
-    return MessagingSpans(tracer_provider)
+    return Connecting(_connected(endpoints, timeout_s, channels, rng, plugins, guard=False))
 
 
 def security_for(endpoints: Sequence[str], options: ConnectOptions) -> ChannelSecurity:
@@ -686,14 +735,14 @@ def connect_with(
     *,
     timeout_s: float | None,
     rng: Random | None = None,
-    spans: MessagingSpans | None = None,
+    plugins: Plugins = _NO_PLUGINS,
 ) -> Connecting:
     """Connects with settings that are already resolved, without consulting the environment.
 
     If `timeout_s` is None, the client contacts no node until its first call.
     """
     channels = partial(open_channel, security=security)
-    return Connecting(_connected(endpoints, timeout_s, channels, rng, spans, guard=True))
+    return Connecting(_connected(endpoints, timeout_s, channels, rng, plugins, guard=True))
 
 
 async def _connected(
@@ -701,14 +750,15 @@ async def _connected(
     timeout_s: float | None,
     channels: ChannelFactory,
     rng: Random | None,
-    spans: MessagingSpans | None,
+    plugins: Plugins,
     *,
     guard: bool,
 ) -> Client:
     connection = Connection(endpoints, channels=channels, rng=rng or Random())
+    connection.codec = plugins.codec
     if timeout_s is not None:
         await _reach_a_node(connection, endpoints, timeout_s)
-    client = Client(connection, spans)
+    client = Client(connection, plugins.telemetry)
     if guard:
         await ClientGuard(client).start()
     return client

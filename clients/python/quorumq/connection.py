@@ -36,6 +36,7 @@ from quorumq.produce_link import ProduceLink
 from quorumq.tasks import Tasks
 from quorumq.v1 import admin_pb2, errors_pb2
 from quorumq.v1.messaging_pb2 import ProduceStreamResponse
+from quorumq.values import JSON, Codec
 from quorumq.wire import with_request_id
 
 BACKOFF_S_MIN = 0.05
@@ -249,6 +250,7 @@ class Connection:
         self.tasks = Tasks(report)
         self.closed = False
         self.inherited: Closed | None = None  # the error to raise in a forked child
+        self.codec: Codec = JSON
         self.guard: object = None  # keeps the ClientGuard alive
         self._channels = channels
         self._pin = ClusterPin()
@@ -261,6 +263,10 @@ class Connection:
         self._refreshing: dict[str, asyncio.Task[None]] = {}
         for server in servers:
             self.node(server)
+
+    @property
+    def nodes(self) -> list[NodeConnection]:
+        return list(self._nodes.values())
 
     def node(self, endpoint: str) -> NodeConnection:
         node = self._nodes.get(endpoint)
@@ -377,12 +383,10 @@ class Connection:
         now = asyncio.get_running_loop().time()
         others = [one for one in self._nodes.values() if one is not node and one.usable(now)]
         for other in sorted(others, key=lambda one: one.failures)[:SECOND_OPINIONS_MAX]:
-            request = admin_pb2.GetMetadataRequest()
             try:
-                await _attempt(other, self._pin, methods.GET_METADATA, request, METADATA_TIMEOUT_S)
+                await self.metadata_of(other)
             except QuorumqError:
                 continue
-            other.succeeded()
             node.failed()
             node.avoid(REJECTING_NODE_AVOIDED_S)
             self._current = other
@@ -500,13 +504,26 @@ class Connection:
             timeout_s=timeout_s,
             attempt_s=METADATA_TIMEOUT_S,
         )
+        self._learn_nodes(response)
+        return response
+
+    async def metadata_of(self, node: NodeConnection) -> admin_pb2.GetMetadataResponse:
+        """Asks one node once, about no topics."""
+        request = admin_pb2.GetMetadataRequest()
+        response = await _attempt(
+            node, self._pin, methods.GET_METADATA, request, METADATA_TIMEOUT_S
+        )
+        node.succeeded()
+        self._learn_nodes(response)
+        return response
+
+    def _learn_nodes(self, response: admin_pb2.GetMetadataResponse) -> None:
         for info in response.nodes:
             if info.client_endpoint:
                 self.node(info.client_endpoint)
         # A node without a controller may be cut off, and then lists only itself.
         if response.HasField("controller") and not self.closed:
             self._forget_stale({info.client_endpoint for info in response.nodes})
-        return response
 
     def _forget_stale(self, listed: set[str]) -> None:
         """Forgets learned endpoints that the cluster no longer lists, unless they still work."""

@@ -39,6 +39,7 @@ from quorumq.fetching import LEFT_NODE_AVOIDED_S, Patience, Responses, note_stat
 from quorumq.inbox import Inbox
 from quorumq.light_stream import LightStreamSwitch
 from quorumq.loss_reporter import LossReporter
+from quorumq.outage import Outage
 from quorumq.settling import SMALL_WINDOW, Settler
 from quorumq.stream_positions import StreamPositions
 from quorumq.tasks import Tasks
@@ -74,6 +75,7 @@ class ConsumeLink:
         timeout_s: float,
     ) -> None:
         self.is_open = False
+        self.outage = Outage(opening.topic)
         self._losses = LossReporter(opening.topic, opening.subscription)
         self.settler = Settler(
             self._wake_writer,
@@ -129,6 +131,7 @@ class ConsumeLink:
                 error = from_status(failure.code, failure.details, failure.trailers)
             except ConnectionLost as lost:
                 error = lost
+            self.outage.stream_failed(node.endpoint, error)
             throttling = node if is_throttled(error) else None
             await self._failed(node, error)
             if self._is_closing and isinstance(error, SessionLost):
@@ -322,6 +325,7 @@ class ConsumeLink:
             else:
                 self._take_other(event, response)
             if leaderless:
+                self.outage.may_lack_leaders = True
                 self._check_patience(node, leaderless)
             if self._is_closing:
                 self._wake_writer()  # it waits for the last answer
@@ -378,6 +382,7 @@ class ConsumeLink:
         self._heartbeat_s = opened.session_timeout_ms / 1000 / HEARTBEATS
         self._check_heartbeat()
         self.is_open = True
+        self.outage.stream_opened()
         self._inbox.tell()
 
     def _silence_s_max(self, opened: messaging_pb2.Opened) -> float:

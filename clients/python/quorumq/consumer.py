@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 from contextlib import suppress
 from itertools import islice
-from typing import TYPE_CHECKING, Any, NoReturn, Self
+from typing import Any, NoReturn, Self
 
 from quorumq.adaptive_window import WINDOW_MAX, AdaptiveWindow
 from quorumq.admin import Admin
@@ -37,9 +38,6 @@ from quorumq.settling import TOLD_TOGETHER_S
 from quorumq.stream_positions import PartitionListener, StreamPositions
 from quorumq.tasks import Tasks
 from quorumq.v1 import admin_pb2, messaging_pb2, records_pb2
-
-if TYPE_CHECKING:
-    from quorumq.otel import MessagingSpans
 
 GIVE_WAY_S = 0.005
 WINDOW_BYTES = 64 * 1024 * 1024
@@ -157,7 +155,6 @@ class Consumer:
         self._tasks = Tasks(report)
         self._now = asyncio.get_running_loop().time
         self._give_way_at = 0.0
-        self._spans: MessagingSpans | None = None
 
     async def start(self) -> Self:
         """Opens the consumer's session. Entering its block or iterating calls this.
@@ -337,9 +334,9 @@ class Consumer:
             async with asyncio.timeout_at(deadline):
                 await self.flush()
 
-    def _trace_with(self, spans: MessagingSpans) -> None:
-        self._spans = spans
-        self._inbox.new_held = spans.held_records(self.subscription)
+    def _for_thread[A, R](self, function: Callable[[A], R]) -> Callable[[A], R]:
+        """Prepares a handler's call on another thread. A traced consumer passes its span along."""
+        return function
 
     def _disown(self) -> None:
         """Disables the copy in a forked child. Prefetched records stay with the parent."""

@@ -364,6 +364,15 @@ class HandlerFailed(QuorumqError):
     reason = "HANDLER_FAILED"
 
 
+class InvalidBody(QuorumqError, ValueError):
+    """The body of a record or a reply cannot be decoded as the type that the program expects."""
+
+    reason = "INVALID_BODY"
+
+    def __str__(self) -> str:
+        return self.message  # It follows the class name in dead letters and replies.
+
+
 # These keep their class even if an earlier attempt leaves the outcome unknown.
 ACCESS_ERRORS = (Unauthenticated, PermissionDenied)
 

@@ -85,7 +85,7 @@ class GrpcChannel:
         self._tls_problem = ""  # why connecting fails, if TLS is the cause
         self._diagnosis: asyncio.Task[None] | None = None
         self._diagnose_at = 0.0  # loop time
-        self._calls: dict[str, Any] = {}  # a multicallable of each path in use
+        self._calls: dict[str, tuple[Method[Any, Any], Any]] = {}  # with a multicallable, by path
         self._streams: WeakSet[_Responses[Any]] = WeakSet()
         self._pin = ClusterPin()
         self._verified = False  # the current connection leads to the pinned cluster
@@ -240,13 +240,14 @@ class GrpcChannel:
     async def _unary[Q, R](
         self, method: Method[Q, R], request: Q, timeout_s: float, metadata: Metadata
     ) -> R:
-        call = self._calls.get(method.path)
-        if call is None:
-            call = self._calls[method.path] = self._channel.unary_unary(
+        known, call = self._calls.get(method.path, (None, None))
+        if known is not method or call is None:  # A stub's method may have other serializers.
+            call = self._channel.unary_unary(
                 method.path,
                 request_serializer=method.encode_request,
                 response_deserializer=method.decode_response,
             )
+            self._calls[method.path] = method, call
         sent = self._present()
         metadata = (*metadata, *sent.metadata)
         try:

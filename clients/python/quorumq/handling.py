@@ -6,8 +6,9 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from inspect import isawaitable, iscoroutine
+from threading import Thread
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Protocol, Self
 
@@ -73,6 +74,25 @@ async def wait_for_thread[T](call: Future[T]) -> T:
     except asyncio.CancelledError:
         _abandoned_call.set(call)
         raise
+
+
+async def call_on_thread(call: Callable[[], object]) -> object:
+    """Uses a daemon thread, because a process cannot exit while an executor's thread is busy."""
+    # An error travels as a result, because no asyncio future accepts a StopIteration.
+    outcome: Future[tuple[object, BaseException | None]] = Future()
+
+    def work() -> None:
+        if outcome.set_running_or_notify_cancel():
+            try:
+                outcome.set_result((call(), None))
+            except BaseException as error:
+                outcome.set_result((None, error))
+
+    Thread(target=copy_context().run, args=(work,), name="quorumq handler", daemon=True).start()
+    result, error = await wait_for_thread(outcome)
+    if error is not None:
+        raise error
+    return result
 
 
 class RecordHandling:

@@ -394,9 +394,9 @@ class Producer:
         call regularly yields to the event loop, so it is safe in a tight loop.
 
         Args:
-            value: The body. Bytes are sent as they are, and a str as UTF-8. Plain data, dataclasses
-                and Pydantic models are sent as JSON, which needs the extra `json`. In a compacted
-                topic, None deletes the key.
+            value: The body. Bytes are sent as they are, and a str as UTF-8. The client's codec
+                converts other values, by default to JSON. In a compacted topic, None deletes the
+                key.
             key: Records with the same key go to the same partition, and so stay in order.
             headers: A mapping, or a sequence of (name, value) pairs; see `Header`.
             partition: The partition to use. By default the key decides, or else the header
@@ -551,7 +551,7 @@ class Producer:
         try:
             record = checked_record(
                 key=key,
-                value=encode_value(value),
+                value=encode_value(value, self._connection.codec),
                 headers=headers,
                 timestamp_ms=timestamp_ms,
                 dedup_id=dedup_id,

@@ -22,8 +22,9 @@ from pydantic import BaseModel, EmailStr, PydanticUserError, TypeAdapter, Valida
 from pydantic_core import PydanticSerializationError, from_json, to_json
 
 from quorumq.arguments import ArgumentTypeError
-from quorumq.body_types import Decoder, InvalidBody, alternatives, text_of
+from quorumq.body_types import Decoder, alternatives, text_of
 from quorumq.consumed import cut_reason
+from quorumq.errors import InvalidBody
 
 _SCALARS = frozenset((str, int, float, bool, NoneType))
 _COLLECTIONS = (list, tuple, set, frozenset, deque)

@@ -112,7 +112,9 @@ class Routing(ServiceCalls):
             hash_property=hash_property,
             arguments_json=arguments_json,
         )
-        request = pb.DeclareExchangeRequest(name=name, namespace=namespace, config=config)
+        request = pb.DeclareExchangeRequest(
+            name=name, namespace=namespace, config=config, keep_existing=True
+        )
         return await self._call(methods.DECLARE_EXCHANGE, request)
 
     async def get_exchange(self, name: str, *, namespace: str = "default") -> pb.ExchangeInfo:
@@ -151,9 +153,12 @@ class Routing(ServiceCalls):
         prefers_shared: bool = False,
         allow_data_loss: bool = False,
         consent: bytes = b"",
+        keep_existing: bool = True,
         **settings: int | timedelta | str | None,
     ) -> queues_pb2.DeclareQueueResponse:
-        """Creates a queue unless it exists. Raises AlreadyExists if it has other settings.
+        """Creates a queue if it is missing. An existing one keeps its settings.
+
+        Raises AlreadyExists if a setting differs that cannot be altered, such as `auto_delete`.
 
         Args:
             config: A QueueConfig message, whose fields override `settings`. Without it, the queue
@@ -166,6 +171,7 @@ class Routing(ServiceCalls):
             consent: That of a preview, which allows only the loss that it reported.
             allow_data_loss: Whether `policy` may delete messages of an existing queue. Otherwise
                 that raises FailedPrecondition.
+            keep_existing: If False, any different setting raises AlreadyExists.
             **settings: Fields of QueueConfig, such as `length_max=1000, overflow="reject-publish"`.
         """
         if placement is not None:
@@ -185,6 +191,7 @@ class Routing(ServiceCalls):
             prefers_shared=prefers_shared,
             allow_data_loss=allow_data_loss,
             consent=consent,
+            keep_existing=keep_existing,
         )
         response = await self._call(methods.DECLARE_QUEUE, request)
         if not response.already_existed:
@@ -339,7 +346,7 @@ class Routing(ServiceCalls):
             OutcomeUnknown: The record may have been stored, as when the connection broke.
         """
         record = records_pb2.Record(
-            value=value if type(value) is bytes else encode_value(value),
+            value=value if type(value) is bytes else encode_value(value, self._connection.codec),
             key=key,
             headers=map(encoded_header, header_pairs(headers)),
             subject=routing_key,

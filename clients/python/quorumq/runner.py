@@ -6,18 +6,17 @@ import asyncio
 import signal
 import threading
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from types import FrameType
 from typing import Any
 
 from quorumq.arguments import Duration, check_positive, seconds
-from quorumq.body_types import InvalidBody
-from quorumq.client import Client
+from quorumq.client import Client, connect
 from quorumq.consumed import ConsumedRecord
 from quorumq.consumer import Consumer
-from quorumq.errors import RecordTooLarge
+from quorumq.errors import InvalidBody, RecordTooLarge
 from quorumq.handling import ErrorHandler, UnusableHandler
 from quorumq.requests import asks_for_reply
 from quorumq.tasks import Tasks
@@ -36,6 +35,7 @@ class _Registration:
     concurrency: int
     per_key: bool
     replies: bool
+    declare: bool
     consumer_options: Mapping[str, Any]
 
 
@@ -45,13 +45,12 @@ class Runner:
     ```python
     runner = quorumq.Runner()
 
-    @runner.handler("parcels", "labels", concurrency=10)
+    @runner.handler("parcels", "labels", concurrency=10, declare=True)
     async def print_label(address: str):
         print("to:", address)
         runner.stop()  # A service would keep running.
 
-    await client.admin.create_topic("parcels")
-    await client.admin.create_subscription("parcels", "labels", kind="queue")
+    await client.admin.declare_topic("parcels")
     await client.send("parcels", "12 Mill Lane")
     await runner.run(client)
     ```
@@ -73,14 +72,15 @@ class Runner:
         concurrency: int = 1,
         per_key: bool = True,
         replies: bool = False,
+        declare: bool = False,
         **consumer_options: Any,
     ) -> Callable[[F], F]:
         """Returns a decorator that registers a function for a subscription, and leaves it as it is.
 
         A parameter that is annotated `ConsumedRecord` or `Record` receives the record. The first
         other parameter receives the body: as it is for `bytes` or without an annotation, as UTF-8
-        for `str`, and as validated JSON for other types, which needs the extra `json`. A record
-        with an invalid body is dead-lettered at once. Others are settled as by `Consumer.run`.
+        for `str`, and from the client's codec for other types. A record with an invalid body is
+        dead-lettered at once. Others are settled as by `Consumer.run`.
 
         A plain function runs on a thread, and so cannot take a `ConsumedRecord`. After
         `max_processing_ms`, it still counts as running, and keeps its key, until it returns.
@@ -89,6 +89,8 @@ class Runner:
             concurrency, per_key: As in `Consumer.run`.
             replies: Whether to answer records of `Client.request` with the function's result. If it
                 raises, the requester receives the error, and the record is not retried.
+            declare: Whether `run` first declares the topic, and a queue subscription that starts
+                at the earliest record. Existing ones keep their settings.
             **consumer_options: Options of `Client.consumer`.
         """
         check_positive("concurrency", concurrency)
@@ -103,6 +105,7 @@ class Runner:
                 concurrency,
                 per_key,
                 replies,
+                declare,
                 consumer_options,
             )
             self._registrations.append(registration)
@@ -112,7 +115,7 @@ class Runner:
 
     async def run(
         self,
-        client: Client,
+        client: Client | None = None,
         *,
         shutdown_timeout_ms: Duration = 25_000,
         on_error: ErrorHandler | None = None,
@@ -120,19 +123,21 @@ class Runner:
         """Serves all subscriptions until `stop` is called or the process receives SIGTERM.
 
         SIGTERM is handled only on the main thread, and an earlier handler of it is still called.
-        Cancelling this call cancels the handlers and releases their records.
+        Cancelling this call, as Ctrl-C does, cancels the handlers and releases their records.
 
         Args:
-            client: An asyncio client, which stays open.
+            client: An asyncio client, which stays open. Without one, the runner connects with the
+                default options, and closes that client at the end.
             shutdown_timeout_ms: How long running handlers may take to finish after a stop. They are
                 then cancelled, and their records are released.
             on_error: As in `Consumer.run`. It is also told of invalid bodies.
 
         Raises:
             QuorumqError: A consumer cannot continue. The others are stopped first.
+            TypeError: The type of a handler's body cannot be decoded.
         """
         timeout_s = seconds("shutdown_timeout_ms", shutdown_timeout_ms)
-        if not isinstance(client, Client):
+        if not isinstance(client, Client | None):
             raise TypeError("client must be an asyncio client, as from `quorumq.connect`")
         if not self._registrations:
             raise ValueError("the runner has no handlers")
@@ -142,7 +147,8 @@ class Runner:
         self._request_stop = partial(asyncio.get_running_loop().call_soon_threadsafe, stopping.set)
         try:
             with _on_sigterm(self.stop):
-                await self._serve(client, stopping, timeout_s, on_error)
+                async with connect() if client is None else nullcontext(client) as connected:
+                    await self._serve(connected, stopping, timeout_s, on_error)
         finally:
             self._request_stop = None
 
@@ -159,14 +165,15 @@ class Runner:
         on_error: ErrorHandler | None,
     ) -> None:
         failures: list[BaseException] = []
-        tasks = Tasks(lambda _name, error: failures.append(error))
         consumers: list[Consumer] = []
         runs: list[asyncio.Task[None]] = []
-        try:
-            for one in self._registrations:
-                consumers.append(
-                    client.consumer(one.topic, one.subscription, **one.consumer_options)
-                )
+
+        def fail(_name: str, error: BaseException) -> None:
+            failures.append(error)
+            stopping.set()
+
+        async def start() -> None:
+            await self._declare(client)
             for one, consumer in zip(self._registrations, consumers, strict=True):
                 running = consumer.run(
                     partial(_answer, client, one.handler)
@@ -179,10 +186,21 @@ class Runner:
                 run = tasks.start(running, name=f"handlers of {one.topic}/{one.subscription}")
                 run.add_done_callback(lambda _: stopping.set())
                 runs.append(run)
+
+        tasks = Tasks(fail)
+        try:
+            # The consumers come first, so that the client's status is not ready meanwhile.
+            for one in self._registrations:
+                one.handler.use_codec(client.connection.codec)
+                consumers.append(
+                    client.consumer(one.topic, one.subscription, **one.consumer_options)
+                )
+            starting = tasks.start(start(), name="start of the runner")
             await stopping.wait()
+            starting.cancel()
             for consumer in consumers:
                 consumer.stop()
-            await asyncio.wait(runs, timeout=timeout_s)
+            await asyncio.wait([starting, *runs], timeout=timeout_s)
         finally:
             for consumer in consumers:
                 consumer.stop()  # Otherwise a released record could come straight back.
@@ -191,14 +209,25 @@ class Runner:
         if failures:
             raise failures[0]
 
+    async def _declare(self, client: Client) -> None:
+        for one in self._registrations:
+            if one.declare:
+                await client.admin.declare_topic(one.topic)
+                await client.admin.declare_subscription(
+                    one.topic, one.subscription, kind="queue", start="earliest"
+                )
 
-async def _handle(handler: TypedHandler, record: ConsumedRecord) -> object:
+
+def _arguments(handler: TypedHandler, record: ConsumedRecord) -> dict[str, object]:
     try:
-        arguments = handler.bind(record)
+        return handler.bind(record)
     except InvalidBody as error:
         record.dead_letter(reason=f"InvalidBody: {error}")
         raise  # Only the first settlement counts, so this merely reports the error.
-    return await handler.call(arguments)
+
+
+async def _handle(handler: TypedHandler, record: ConsumedRecord) -> object:
+    return await handler.call(_arguments(handler, record))
 
 
 async def _answer(client: Client, handler: TypedHandler, record: ConsumedRecord) -> None:
@@ -207,7 +236,12 @@ async def _answer(client: Client, handler: TypedHandler, record: ConsumedRecord)
         await _handle(handler, record)
         return
     try:
-        body = encode_value(await _handle(handler, record))
+        arguments = _arguments(handler, record)
+    except Exception as error:
+        await client.reply_error(record, error)  # An acknowledgement could skip it in a stream.
+        raise
+    try:
+        body = encode_value(await handler.call(arguments), client.connection.codec)
     except UnusableHandler:
         raise  # The request stays in the queue.
     except Exception as error:

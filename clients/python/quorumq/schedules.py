@@ -8,6 +8,7 @@ from quorumq.arguments import Duration, methods_name_arguments, milliseconds
 from quorumq.records import Headers, encoded_header, header_pairs
 from quorumq.v1 import records_pb2
 from quorumq.v1 import schedules_pb2 as pb
+from quorumq.values import Value, encode_value
 
 
 @methods_name_arguments
@@ -31,7 +32,7 @@ class Schedules(ServiceCalls):
 
     async def create_schedule(
         self,
-        value: bytes | None,
+        value: Value,
         *,
         topic: str | None = None,
         queue: str | None = None,
@@ -73,7 +74,7 @@ class Schedules(ServiceCalls):
             catch_up_ms=milliseconds("catch_up_ms", catch_up_ms),
         )
         record = records_pb2.Record(
-            value=value,
+            value=encode_value(value, self._connection.codec),
             key=key,
             headers=map(encoded_header, header_pairs(headers)),
             subject=subject,

@@ -202,7 +202,8 @@ class Transaction:
         if partition is not None:
             _check_partition(partition)
         if headers or options or timestamp_ms is not None or type(value) is not bytes:
-            framed = _framed(key, value, headers, timestamp_ms, options)
+            body = encode_value(value, self._connection.codec)
+            framed = _framed(key, body, headers, timestamp_ms, options)
         elif key is None:
             framed = plain_head(len(value)) + value
         elif type(key) is bytes:
@@ -239,7 +240,7 @@ class Transaction:
                 raise wrong_type(name, "str", text)
         record = checked_record(
             key=as_bytes("key", key),
-            value=encode_value(value),
+            value=encode_value(value, self._connection.codec),
             headers=headers,
             timestamp_ms=None,
             dedup_id=None,
@@ -577,7 +578,7 @@ def _check_partition(partition: int) -> None:
 
 def _framed(
     key: bytes | None,
-    value: Value,
+    value: bytes | None,
     headers: Headers,
     timestamp_ms: int | None,
     options: RecordOptions | None,
@@ -585,7 +586,7 @@ def _framed(
     try:
         record = checked_record(
             key=as_bytes("key", key),
-            value=encode_value(value),
+            value=value,
             headers=headers,
             timestamp_ms=timestamp_ms,
             dedup_id=None,

@@ -5,19 +5,16 @@ from __future__ import annotations
 import inspect
 from annotationlib import Format
 from collections.abc import Callable
-from concurrent.futures import Future
-from contextvars import copy_context
 from functools import partial
-from threading import Thread
 from types import SimpleNamespace
 from typing import Any, get_type_hints
 
 from quorumq.arguments import check_no_yield
 from quorumq.body_types import alternatives
 from quorumq.consumed import ConsumedRecord
-from quorumq.handling import finish, wait_for_thread
+from quorumq.handling import call_on_thread, finish
 from quorumq.records import Record
-from quorumq.values import decoder_for
+from quorumq.values import Codec, decoder_for
 
 _Argument = Callable[[ConsumedRecord], object]
 
@@ -30,10 +27,10 @@ class TypedHandler:
         self._function = function
         self._is_async = inspect.iscoroutinefunction(function)
         self._arguments: dict[str, _Argument] = {}
+        self._body: dict[str, Any] = {}  # the annotation of the body's parameter, if there is one
         signature = inspect.signature(function, annotation_format=Format.FORWARDREF)
-        has_body = False
         for name, parameter in signature.parameters.items():
-            may_be_body = not has_body and parameter.kind is parameter.POSITIONAL_OR_KEYWORD
+            may_be_body = not self._body and parameter.kind is parameter.POSITIONAL_OR_KEYWORD
             try:
                 annotation = _evaluate(parameter, function)
                 kinds = list(alternatives(annotation))
@@ -50,12 +47,16 @@ class TypedHandler:
             elif kinds == [Record]:
                 self._arguments[name] = _plain_record
             elif may_be_body:
-                has_body = True
-                self._arguments[name] = _body_argument(annotation)
+                self._body[name] = annotation
         try:
-            signature.bind(**self._arguments)
+            signature.bind(**self._arguments, **self._body)
         except TypeError as error:
             raise TypeError(f"{function!r} can take only a body and a record: {error}") from None
+
+    def use_codec(self, codec: Codec) -> None:
+        """Must precede `bind`. Raises TypeError if the body's type cannot be decoded."""
+        for name, annotation in self._body.items():
+            self._arguments[name] = _body_argument(annotation, codec)
 
     def bind(self, record: ConsumedRecord) -> dict[str, object]:
         """Returns the arguments for a record. Raises InvalidBody."""
@@ -64,7 +65,7 @@ class TypedHandler:
     async def call(self, arguments: dict[str, object]) -> object:
         """Returns the function's result. A plain function runs on a thread."""
         call = partial(self._function, **arguments)
-        result = call() if self._is_async else await _call_on_thread(call)
+        result = call() if self._is_async else await call_on_thread(call)
         # A decorator can hide an async function behind a plain one.
         return await finish(await result if inspect.isawaitable(result) else result)
 
@@ -99,29 +100,10 @@ def _is_optional(parameter: inspect.Parameter) -> bool:
     return is_variadic or parameter.default is not parameter.empty
 
 
-def _body_argument(annotation: Any) -> _Argument:
-    decode = decoder_for(annotation)
+def _body_argument(annotation: Any, codec: Codec) -> _Argument:
+    decode = decoder_for(annotation, codec)
     return lambda record: decode(record.value)
 
 
 def _plain_record(record: ConsumedRecord) -> Record:
     return Record._make(record[: len(Record._fields)])
-
-
-async def _call_on_thread(call: Callable[[], object]) -> object:
-    """Uses a daemon thread, because a process cannot exit while an executor's thread is busy."""
-    # An error travels as a result, because no asyncio future accepts a StopIteration.
-    outcome: Future[tuple[object, BaseException | None]] = Future()
-
-    def work() -> None:
-        if outcome.set_running_or_notify_cancel():
-            try:
-                outcome.set_result((call(), None))
-            except BaseException as error:
-                outcome.set_result((None, error))
-
-    Thread(target=copy_context().run, args=(work,), name="quorumq handler", daemon=True).start()
-    result, error = await wait_for_thread(outcome)
-    if error is not None:
-        raise error
-    return result

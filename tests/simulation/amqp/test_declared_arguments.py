@@ -204,7 +204,9 @@ async def test_what_rabbitmq_refuses_is_refused(cluster, channel, client):
     with closes("channel", 406, "x-stream-offset"):
         await streams.consume(await cluster.channel(), "first", "q")
     with pytest.raises(AlreadyExists):
-        await client.routing.declare_queue("q", dead_letter_strategy="at-least-once")
+        await client.routing.declare_queue(
+            "q", dead_letter_strategy="at-least-once", keep_existing=False
+        )
     with pytest.raises(InvalidRequest):
         await client.routing.declare_queue("native", arguments_json="[]")
     await client.routing.declare_queue("native", arguments_json=json.dumps(TO_DEAD))

@@ -29,7 +29,8 @@ from pydantic import (
     create_model,
 )
 
-from quorumq.values import InvalidBody, decoder_for, encode_value
+from quorumq.errors import InvalidBody
+from quorumq.values import decoder_for, encode_value
 from tests.tiers import tiered
 
 

@@ -15,10 +15,11 @@ import pytest
 from pydantic import BaseModel, Field
 
 from quorumq import ConsumedRecord, Record, Runner, errors
+from quorumq.errors import InvalidBody
 from quorumq.requests import CORRELATION_ID, REPLY_TO
 from quorumq.testing import MemoryBroker
 from quorumq.typed_handler import TypedHandler
-from quorumq.values import InvalidBody, decoder_for, encode_value
+from quorumq.values import JSON, decoder_for, encode_value
 
 
 @dataclass
@@ -264,6 +265,7 @@ async def test_only_the_annotations_that_are_used_must_exist(client, first_line)
     async with client.consumer("a", "q") as consumer:
         record = await anext(consumer)
     for handler in map(TypedHandler, module["handlers"]):
+        handler.use_codec(JSON)
         assert await handler.call(handler.bind(record)) == ([7], 0)
     with pytest.raises(TypeError, match=r"annotation of body at run time.*Absent"):
         TypedHandler(module["needs_the_name"])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from enum import EnumType
 
 import pytest
 
@@ -71,7 +72,7 @@ def test_numbers_have_the_names_of_the_contract() -> None:
     compared = 0
     for module in (admin_pb2, messaging_pb2, records_pb2):
         for name, described in module.DESCRIPTOR.enum_types_by_name.items():
-            if (known := getattr(quorumq, name, None)) is not None:
+            if isinstance(known := getattr(quorumq, name, None), EnumType):
                 prefix = re.sub(r"(?<!^)([A-Z])", r"_\1", name).upper()
                 numbers = {f"{prefix}_{one.name}": one.value for one in known}
                 assert numbers == {value.name: value.number for value in described.values}

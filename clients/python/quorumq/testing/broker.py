@@ -53,7 +53,7 @@ class MemoryBroker:
     of `Client.admin`: `create_topic`, `delete_topic`, `metadata`, `list_offsets`, `commit`,
     `positions`, `create_subscription`, `describe_subscription`, `list_subscriptions`, `seek`,
     `purge`, `cancel_records`, `list_sessions`, `list_leases`, `list_transactions`,
-    `describe_transaction` and `abort_transaction`.
+    `describe_transaction`, `abort_transaction`, `declare_topic` and `declare_subscription`.
 
     Everything else raises FeatureNotEnabled. That includes compaction, protection, adding
     partitions, the selector of a consumer or a pull, and the queue settings `filter`, `selector`,
@@ -84,9 +84,12 @@ class MemoryBroker:
         self._network = InProcessNetwork()
         self._server = self._network.serve(ENDPOINT, by_path, status_of=status_of)
 
-    async def connect(self) -> clients.Client:
-        """Returns a new client of this broker, which the caller must close."""
-        return await clients.connect(ENDPOINT, channels=self._network.channel)
+    async def connect(self, **options: Any) -> clients.Client:
+        """Returns a new client of this broker, which the caller must close.
+
+        The options are those of `quorumq.connect` apart from TLS and credentials, such as `codec`.
+        """
+        return await clients.connect(ENDPOINT, channels=self._network.channel, **options)
 
     def disconnect(self) -> None:
         """Breaks all connections to simulate a network failure. Clients reconnect automatically."""

@@ -59,6 +59,7 @@ class MemoryCatalog:
         response = pb.GetMetadataResponse(cluster_id="memory")
         response.nodes.add(node_id=1, client_endpoint=self._endpoint)
         leader = errors_pb2.Leader(node_id=1, client_endpoint=self._endpoint, leader_epoch=1)
+        response.controller.CopyFrom(leader)
         for name in request.topics:
             told = response.topics.add(name=name)
             try:
@@ -94,7 +95,7 @@ class MemoryCatalog:
         )
         partitions = [MemoryPartition(info.topic_id, at) for at in range(config.partitions)]
         known = self._topics.setdefault(info.name, MemoryTopic(info, partitions)).info
-        if known.config != config:
+        if known.config != config and not request.keep_existing:
             raise BrokerRefusal("ALREADY_EXISTS", f"{request.name} has other settings")
         for source, letter in self._letters.pop(info.name, ()):
             self.store_letter(letter, topic=info.name, source=source)

@@ -11,7 +11,6 @@ import os
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from copy import deepcopy
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -19,9 +18,7 @@ import pytest
 from quorumq import blocking
 from quorumq.errors import NotFound
 from quorumq.loop_thread import LoopThread
-from quorumq.security_options import VARIABLES
 from quorumq.testing.launcher import ClusterError as ClusterError
-from quorumq.testing.launcher import apply_definitions
 from quorumq.testing.real_cluster import Cluster as Cluster
 
 
@@ -36,7 +33,7 @@ def _quorumq_nodes(quorumq_options: Mapping[str, Any]) -> Iterator[tuple[Cluster
     """Yields a cluster and the thread that runs its coroutines, and then closes both."""
     # A node ends with the thread that started it, so that thread lives for the whole session.
     with closing(LoopThread()) as thread:
-        cluster = Cluster({"nodes": 1, **quorumq_options})
+        cluster = Cluster(quorumq_options)
         try:
             yield cluster, thread
         finally:
@@ -61,26 +58,18 @@ def quorumq_cluster(
     for node_id in cluster.running:
         cluster.resume(node_id)
     thread.run(cluster.start())
-    with _connect(cluster) as client, _without_protecting_policies(client):
+    with cluster.connect_blocking() as client, _without_protecting_policies(client):
         _delete_everything(client)
     if quorumq_definitions is not None:
-        apply_definitions(Path(quorumq_definitions), cluster.servers, cluster.client_environment)
+        cluster.apply_definitions(quorumq_definitions)
     return cluster
 
 
 @pytest.fixture
 def quorumq_client(quorumq_cluster: Cluster) -> Iterator[blocking.BlockingClient]:
     """Returns a blocking client of `quorumq_cluster`, which is root on a secure cluster."""
-    with _connect(quorumq_cluster) as client:
+    with quorumq_cluster.connect_blocking() as client:
         yield client
-
-
-def _connect(cluster: Cluster) -> blocking.BlockingClient:
-    # The developer's shell may hold the TLS options and credentials of another cluster.
-    with pytest.MonkeyPatch.context() as patch:
-        for variable in VARIABLES.values():
-            patch.delenv(variable, raising=False)
-        return blocking.connect(cluster.servers, **cluster.client_options)
 
 
 @contextmanager

@@ -8,9 +8,14 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from quorumq.testing.launcher import Launcher
+from quorumq import blocking
+from quorumq.channel_security import ChannelSecurity
+from quorumq.client import Connecting, Plugins, connect_with
+from quorumq.security_options import ConnectOptions, FilePath
+from quorumq.testing.launcher import Launcher, apply_definitions
 
 _READY_TIMEOUT_S = 30.0
+_CONNECT_TIMEOUT_S = 10.0
 
 
 class Node:
@@ -57,7 +62,7 @@ class Cluster:
     """Real nodes on loopback, which a test can kill, pause and restart.
 
         async def test_failover(quorumq_cluster):
-            async with quorumq.connect(quorumq_cluster.servers) as client:
+            async with quorumq_cluster.connect() as client:
                 quorumq_cluster.kill(1)
                 await client.admin.create_topic("orders")
                 await quorumq_cluster.restart(1)
@@ -95,6 +100,33 @@ class Cluster:
     def running(self) -> list[int]:
         """The ids of the running nodes, including paused ones."""
         return [node_id for node_id, node in self.nodes.items() if node.is_running]
+
+    def connect(self, **plugins: Any) -> Connecting:
+        """Works like `quorumq.connect`, and authenticates as root on a secure cluster.
+
+        It ignores the QUORUMQ_* variables, which may describe another cluster. The options are
+        `codec`, `tracer_provider` and `meter_provider`.
+        """
+        return connect_with(
+            self.servers.split(","),
+            self._security(),
+            timeout_s=_CONNECT_TIMEOUT_S,
+            plugins=Plugins.of(**plugins),
+        )
+
+    def connect_blocking(self, **plugins: Any) -> blocking.BlockingClient:
+        """Works like `connect`, but returns a blocking client."""
+        endpoints = self.servers.split(",")
+        return blocking._open(
+            endpoints, self._security(), _CONNECT_TIMEOUT_S, Plugins.of(**plugins)
+        )
+
+    def _security(self) -> ChannelSecurity:
+        return ChannelSecurity(ConnectOptions(**self.client_options))
+
+    def apply_definitions(self, file: FilePath) -> None:
+        """Runs `quorumq definitions apply`."""
+        apply_definitions(Path(file), self.servers, self.client_environment)
 
     def issue_client_certificate(self, name: str) -> tuple[Path, Path]:
         """Returns the paths of a certificate and a key that authenticate as the user `name`."""

@@ -83,7 +83,12 @@ class MemorySubscriptions:
         else:
             made = MemoryQueue(info, topic.partitions, starts, self._clock, self._dead_letter)
         known = self._known.setdefault((info.topic_id, info.name), made).info
-        if known.config != config:
+        if request.keep_existing:
+            lacks_order = config.ordered_by_key and not known.config.ordered_by_key
+            differs = known.config.kind != config.kind or lacks_order
+        else:
+            differs = known.config != config
+        if differs:
             raise BrokerRefusal("ALREADY_EXISTS", f"{request.name} has other settings")
         return pb.CreateSubscriptionResponse(subscription=known, already_existed=known is not info)
 

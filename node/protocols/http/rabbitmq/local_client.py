@@ -20,6 +20,7 @@ from quorumq.policies import Policies
 from quorumq.routing import Routing
 from quorumq.schedules import Schedules
 from quorumq.security import Security
+from quorumq.values import JSON
 
 _RETRY_MS_MIN = 100
 
@@ -42,6 +43,8 @@ class LocalClient:
 
 
 class _LocalConnection:
+    codec = JSON
+
     def __init__(self, api: BrokerApi, context: RequestContext, retry_s: float) -> None:
         self._retry_s = retry_s
         self._api = api
