@@ -20,10 +20,13 @@ type assignment struct {
 	sent            int64 // The last position sent on this stream.
 	sentEver        int64 // The highest position sent on any stream.
 	retryAt         time.Time
-	withheld        []*lease  // What waits for the end of the pause after a rewind.
-	resumeAt        time.Time // When the latest retry is due, before which a rewind delivers nothing.
-	isTransactional bool      // A transaction has acknowledged one of its records.
-	isAttached      bool      // The current stream's node has confirmed the assignment.
+	withheld        []*lease                 // What waits for the end of the pause after a rewind.
+	pause           *time.Timer              // It runs during the delay of a rewind. The pause also lasts while there are reports.
+	reports         map[int64]*failureReport // By offset.
+	unsent          []int64                  // The offsets of the reports that the current stream's node has yet to get.
+	acceptsFailures bool                     // The current stream's node takes reports.
+	isTransactional bool                     // A transaction has acknowledged one of its records.
+	isAttached      bool                     // The current stream's node has confirmed the assignment.
 }
 
 // reached returns the offset of the first record that is not acknowledged.
@@ -38,13 +41,6 @@ func (a *assignment) reached() int64 {
 
 // replace puts a redelivery in the place of its predecessor.
 func (a *assignment) replace(again *Delivery) { a.records[a.index(again.offset)] = again }
-
-// pauseFor makes the pause last at least for the delay, and returns how much of it remains.
-func (a *assignment) pauseFor(delay time.Duration) time.Duration {
-	delay = max(delay, time.Until(a.resumeAt))
-	a.resumeAt = time.Now().Add(delay)
-	return delay
-}
 
 func (a *assignment) index(offset int64) int {
 	i, _ := slices.BinarySearchFunc(a.records, offset, func(d *Delivery, offset int64) int { return cmp.Compare(d.offset, offset) })
@@ -72,12 +68,15 @@ func newAssignments(in *inbox) *assignments {
 // assign keeps the records of a partition whose generation is unchanged, because nobody else has had it.
 func (s *assignments) assign(event *pb.Assigned) {
 	if a := s.partitions[event.Partition]; a != nil && a.generation == event.Generation {
-		a.isAttached = true
+		a.isAttached, a.acceptsFailures = true, event.AcceptsFailures
+		a.resendReports()
 		return
 	}
 	s.revoke(event.Partition)
 	at := int64(event.Position)
-	s.partitions[event.Partition] = &assignment{generation: event.Generation, next: at, committed: at, sent: at, isAttached: true}
+	s.partitions[event.Partition] = &assignment{
+		generation: event.Generation, next: at, committed: at, sent: at, isAttached: true, acceptsFailures: event.AcceptsFailures,
+	}
 	s.changes = append(s.changes, assignmentChange{int(event.Partition), true})
 }
 
@@ -91,6 +90,13 @@ func (s *assignments) revoke(partition uint32) {
 		d.isInDoubt = d.isInDoubt || d.offset < a.sentEver
 		s.inbox.move(d, lost)
 	}
+	for _, r := range a.reports {
+		if r.failed != nil {
+			r.failed.isInDoubt = true
+			s.inbox.move(r.failed, lost)
+		}
+	}
+	a.reports, a.withheld = nil, nil
 	s.inbox.prune()
 	s.changes = append(s.changes, assignmentChange{int(partition), false})
 }

@@ -34,7 +34,6 @@ type Delivery struct {
 	deadline   time.Time          // When its lease ends, at the earliest.
 	extension  *pb.Settlement     // The latest extension, until it is confirmed.
 	pledgedTo  *transactionInputs // The transaction that settles it.
-	timer      *time.Timer        // It delays the redelivery of a stream's record.
 }
 
 // A deliveryState only moves forward.
@@ -80,7 +79,7 @@ func (d *Delivery) Ack() { d.settle(ackAction) }
 // Release makes the record available again without counting a failure.
 func (d *Delivery) Release() { d.settle(releaseAction) }
 
-// Retry counts a failure and redelivers the record after the subscription's back-off, or in a stream after a second.
+// Retry counts a failure and redelivers the record after the subscription's back-off.
 // The reason appears in the history of a dead letter.
 func (d *Delivery) Retry(reason string) { d.settle(retryAction(nil, reason)) }
 
@@ -93,12 +92,9 @@ func (d *Delivery) RetryAfter(delay time.Duration, reason string) error {
 	return nil
 }
 
-// DeadLetter moves the record to the queue's dead-letter target with additional headers. A queue without one
-// keeps it. It fails for a stream subscription.
+// DeadLetter moves the record to the subscription's dead-letter target with additional headers. A queue without one
+// keeps the record, and a stream subscription without one retries it.
 func (d *Delivery) DeadLetter(reason string, headers ...Header) error {
-	if !d.consumer.isQueue {
-		return newError("FEATURE_NOT_ENABLED", "a stream subscription has no dead letters")
-	}
 	encoded, err := encodeHeaders(headers)
 	if err != nil {
 		return err
@@ -116,7 +112,7 @@ func (d *Delivery) DeadLetter(reason string, headers ...Header) error {
 // subscription.
 func (d *Delivery) Discard() error {
 	if !d.consumer.isQueue {
-		return newError("FEATURE_NOT_ENABLED", "a stream subscription has no dead letters")
+		return newError("FEATURE_NOT_ENABLED", "a stream subscription cannot discard a record: acknowledge it")
 	}
 	d.settle(&pb.Settlement{Action: &pb.Settlement_DeadLetter{DeadLetter: &pb.DeadLetter{Discard: true}}})
 	return nil

@@ -51,10 +51,7 @@ func (c *Consumer) takeLease(delivery *pb.Delivery, batch receivedBatch, damage 
 	} else if delivery.LeaseId == last.id {
 		first = last.next
 	}
-	ranges := delivery.Ranges
-	if len(ranges) == 0 {
-		ranges = wholeRange(delivery)
-	}
+	ranges := rangesOf(delivery)
 	c.session.lastLeases[delivery.Partition] = leasePosition{delivery.LeaseId, max(first, int64(ranges[len(ranges)-1].Last)+1)}
 	if damage != nil {
 		c.refuse(delivery, ranges, damage.at("partition %d, lease %d", delivery.Partition, delivery.LeaseId))
@@ -98,7 +95,7 @@ func (c *Consumer) takeStream(delivery *pb.Delivery, batch receivedBatch, damage
 		c.putError(damage.at("partition %d, offset %d", delivery.Partition, a.next))
 		return
 	}
-	l := c.newLease(batch, wholeRange(delivery), a.next, now)
+	l := c.newLease(batch, rangesOf(delivery), a.next, now)
 	for i := range l.records {
 		a.records = append(a.records, &l.records[i])
 	}
@@ -113,14 +110,17 @@ func (c *Consumer) takeStream(delivery *pb.Delivery, batch receivedBatch, damage
 	}
 }
 
-func wholeRange(delivery *pb.Delivery) []*pb.DeliveryRange {
+func rangesOf(delivery *pb.Delivery) []*pb.DeliveryRange {
+	if len(delivery.Ranges) > 0 {
+		return delivery.Ranges
+	}
 	return []*pb.DeliveryRange{{First: delivery.BaseOffset, Last: delivery.NextOffset - 1, DeliveryCount: 1}}
 }
 
 // settle applies an action to a record that is buffered or taken.
 func (c *Consumer) settle(d *Delivery, action *pb.Settlement) {
 	if !c.isQueue && action != ackAction {
-		c.redeliver(d, action.GetRetry())
+		c.redeliver(d, action)
 		return
 	}
 	if c.move(d, settling); c.isQueue {
@@ -144,50 +144,44 @@ func (c *Consumer) sendBy(t time.Time) {
 	}
 }
 
-// redeliver implements a retry, or for nil a release, in a stream, where the broker knows only positions.
-func (c *Consumer) redeliver(d *Delivery, retry *pb.Retry) {
-	a, delay := c.assignments.partitions[d.lease.partition], time.Duration(0)
-	if retry != nil {
-		delay = streamRetryDelay
-		if retry.DelayMs != nil {
-			delay = millis(*retry.DelayMs)
-		}
-	}
-	if c.move(d, settled); a.isTransactional { // The transactions of later records could only wait for this one.
-		c.rewind(d, delay, func(other *Delivery) bool { return retry != nil && other == d })
-		return
-	}
+// redeliver implements a release, a retry or a dead letter in a stream, where the consumer keeps the record.
+func (c *Consumer) redeliver(d *Delivery, action *pb.Settlement) {
+	a, hasFailed := c.assignments.partitions[d.lease.partition], action.GetRelease() == nil
 	l := &lease{partition: d.lease.partition}
 	l.records = []Delivery{{
-		Record: d.Record, DeliveryCount: d.DeliveryCount + 1, FailedAttempts: d.FailedAttempts + count(retry != nil),
+		Record: d.Record, DeliveryCount: d.DeliveryCount + 1, FailedAttempts: d.FailedAttempts + count(hasFailed),
 		consumer: c, lease: l, offset: d.offset,
 	}}
 	again := &l.records[0]
 	c.admit(l)
 	a.replace(again)
-	if retry == nil {
-		c.putFirst(l)
-		return
+	if hasFailed {
+		c.move(d, settling)
+		c.report(a, action, d, again)
+	} else {
+		c.move(d, settled)
 	}
-	a.pauseFor(delay)
-	again.timer = time.AfterFunc(delay, func() {
-		c.mu.Lock()
-		defer c.mu.Unlock()
+	if a.isTransactional { // The transactions of later records could only wait for this one.
+		c.rewind(again, 0, nil)
+	} else if !hasFailed {
 		c.putFirst(l)
-	})
+	}
 }
 
 // rewind pauses a stream's partition, and then delivers it again in order from a record on. The earlier deliveries of
-// these records are lost. If hasFailed is not nil, it selects those that count a failed attempt.
-func (c *Consumer) rewind(first *Delivery, delay time.Duration, hasFailed func(*Delivery) bool) {
+// these records are lost. If failure is not nil, it returns the retry for those that count a failed attempt.
+func (c *Consumer) rewind(first *Delivery, delay time.Duration, failure func(*Delivery) *pb.Settlement) {
 	a := c.assignments.partitions[first.lease.partition]
 	rest := a.records[a.index(first.offset):]
 	l := &lease{partition: first.lease.partition, records: make([]Delivery, len(rest))}
 	for i, d := range rest {
 		l.records[i] = Delivery{
-			Record: d.Record, DeliveryCount: d.DeliveryCount + count(d.state != buffered),
-			FailedAttempts: d.FailedAttempts + count(hasFailed != nil && hasFailed(d)),
-			consumer:       c, lease: l, offset: d.offset,
+			Record: d.Record, DeliveryCount: d.DeliveryCount + count(d.state != buffered), FailedAttempts: d.FailedAttempts,
+			consumer: c, lease: l, offset: d.offset,
+		}
+		if failure != nil && failure(d) != nil {
+			l.records[i].FailedAttempts++
+			c.report(a, failure(d), nil, &l.records[i])
 		}
 		d.isInDoubt, rest[i] = false, &l.records[i]
 		c.move(d, lost)
@@ -195,16 +189,26 @@ func (c *Consumer) rewind(first *Delivery, delay time.Duration, hasFailed func(*
 	c.admit(l)
 	c.prune()
 	a.withheld = []*lease{l}
-	l.records[0].timer = time.AfterFunc(a.pauseFor(delay), func() {
+	var pause *time.Timer
+	pause = time.AfterFunc(delay, func() {
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		if len(a.withheld) > 0 && a.withheld[0] == l { // Otherwise, the partition was rewound again.
-			for _, waiting := range a.withheld {
-				c.put(waiting)
-			}
-			a.withheld = nil
+		if a.pause == pause { // Otherwise, the partition was rewound again.
+			a.pause = nil
+			c.endPause(a)
 		}
 	})
+	a.pause = pause
+}
+
+// endPause delivers what a rewind has withheld, once its delay is over and no failure awaits a verdict.
+func (c *Consumer) endPause(a *assignment) {
+	if a.pause == nil && len(a.reports) == 0 {
+		for _, l := range a.withheld {
+			c.put(l)
+		}
+		a.withheld = nil
+	}
 }
 
 // releaseBuffered gives a queue's buffered records back. Those of a stream simply stay uncommitted.

@@ -97,9 +97,6 @@ func (in *inbox) move(d *Delivery, state deliveryState) {
 	if d.state >= settled {
 		return
 	}
-	if d.timer != nil {
-		d.timer.Stop()
-	}
 	if d.state <= taken && state > taken {
 		if d.lease.open--; d.lease.open == 0 {
 			delete(in.leases, d.lease)

@@ -174,7 +174,8 @@ func (c consumeStream) nextRequests(began, heartbeatAt time.Time) (requests []*p
 		requests = append(requests, c.collect(now)...)
 	}
 	// The node itself waits for a stream's commits, in each partition separately.
-	if isClosing && (!c.isQueue || c.counts[settling] == 0) && (c.assignments.areAttached() || now.Sub(began) > attachWait) {
+	isSettled := c.isQueue && c.counts[settling] == 0 || !c.isQueue && isClosing && !c.assignments.awaitsVerdicts()
+	if isClosing && isSettled && (c.assignments.areAttached() || now.Sub(began) > attachWait) {
 		request := &pb.CloseSession{Received: &pb.ReceivedLeases{LastLeaseIds: c.session.lastLeaseIDs()}}
 		requests = append(requests, &pb.ConsumeRequest{Command: &pb.ConsumeRequest_Close{Close: request}})
 	}
@@ -197,6 +198,7 @@ func (c consumeStream) collect(now time.Time) (requests []*pb.ConsumeRequest) {
 		requests, remaining = c.settler.collect(now)
 	} else {
 		requests, remaining = c.assignments.collect(now, c.phase == closing)
+		requests = append(requests, c.collectReports()...)
 	}
 	c.unsent, c.sendAt = 0, time.Time{}
 	if c.session.isBacklogged = remaining; remaining {
@@ -239,6 +241,9 @@ func (c consumeStream) handle(a *attempt, response *pb.ConsumeResponse) {
 			c.opened(event.Opened, now)
 		case *pb.ConsumeResponse_Assigned:
 			c.assignments.assign(event.Assigned)
+			c.sendBy(now) // Reports of failures may have waited for it.
+		case *pb.ConsumeResponse_Verdicts:
+			c.takeVerdicts(event.Verdicts)
 		case *pb.ConsumeResponse_Revoking:
 			c.sendBy(now) // The partition moves as soon as all its records are committed.
 		case *pb.ConsumeResponse_Revoked:

@@ -214,7 +214,12 @@ func (in *transactionInputs) aborted(action *pb.Settlement) {
 			case action.GetRetry() == nil:
 				c.rewind(d, 0, nil)
 			default:
-				c.rewind(d, streamRetryDelay, func(other *Delivery) bool { return other.pledgedTo == in })
+				c.rewind(d, 0, func(other *Delivery) *pb.Settlement {
+					if other.pledgedTo == in {
+						return action
+					}
+					return nil
+				})
 			}
 		}
 	})

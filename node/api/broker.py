@@ -206,7 +206,9 @@ class BrokerApi:
     ) -> AsyncIterator[pb.ConsumeRequest]:
         """Ends the stream if a dead letter would get a reply address that is denied."""
         async for request in requests:
-            dead_letters = [one for one in request.settle.settlements if one.dead_letter.headers]
+            failed = (failure.settlement for failure in request.failures.failures)
+            settlements = (*request.settle.settlements, *failed)
+            dead_letters = [one for one in settlements if one.dead_letter.headers]
             if dead_letters:
                 rule = self._admission.reply_rule.of_settlements
                 acks = pb.AckRequest(topic=topic, settlements=dead_letters)

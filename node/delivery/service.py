@@ -45,6 +45,8 @@ from node.delivery.queue.session.settlements import SettlementForwarder
 from node.delivery.queue.session.supply_feed import DemandPools
 from node.delivery.selectors import check_selector
 from node.delivery.session_opening import hold_ms, new_session_id, session_request
+from node.delivery.stream.failure_leader import FailureLeader
+from node.delivery.stream.letters import StreamLetters
 from node.delivery.stream.owners import PartitionOwners
 from node.delivery.stream.session import StreamSession
 from node.delivery.subscriptions.browsing import browse
@@ -119,6 +121,8 @@ class ConsumeService:
         self.owners = PartitionOwners(
             router, tasks, self.dispatchers.growth_order, self.dispatchers.timeouts
         )
+        letters = StreamLetters(router, dead_letters.store, self.dispatchers.budget, tasks)
+        self.stream_failures = FailureLeader(router, letters)
         self.dead_letter_check = DeadLetterCheck(router, self.dispatchers.queue_leader)
         IdleSubscriptions(router, access, self.dispatchers, self.dead_letter_check, events, tasks)
         self._reading = reading
@@ -176,6 +180,7 @@ class ConsumeService:
                     stream,
                     self._router,
                     self.owners,
+                    self.stream_failures,
                     self._reading,
                     self.positions,
                     self._heartbeats,

@@ -13,6 +13,7 @@ from operator import attrgetter
 
 from cluster import features
 from node.partition import commands as c
+from node.partition import stream_skips
 from node.partition.accounts import balance, removals
 from node.partition.accounts.account import Cause
 from node.partition.commands.mirrors import is_mirrors_own
@@ -248,6 +249,7 @@ def _clamp_position(machine: Partition, position: int) -> int:
 def drop_subscriptions(machine: Partition, subscription_ids: tuple[str, ...]) -> c.PositionsDropped:
     dropped = machine.positions.drop(subscription_ids)
     machine.origins.drop(subscription_ids)
+    machine.failures.drop(subscription_ids)
     for subscription_id in subscription_ids:
         machine.accounts.drop(subscription_id)
     dropped += sum(map(machine.queues.drop, subscription_ids))
@@ -272,6 +274,8 @@ def commit_positions(machine: Partition, command: c.CommitPositions) -> c.Positi
         is_ordinary = machine.first_offset < before <= commit.position and not commit.cause
         if not is_ordinary:  # An ordinary commit is counted later.
             removals.count_stream_move(machine, commit.subscription_id, before, commit.cause)
+        if isinstance(result, c.PositionCommitted):
+            result = stream_skips.follow_commit(machine, commit, result)
         results.append(result)
     return c.PositionsCommitted(tuple(results))
 

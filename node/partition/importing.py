@@ -102,10 +102,12 @@ def _adopt_state(machine: Partition, state: Partition) -> None:
     machine.advance_wall_time(state.append_time_ms)
     state.producers.succeed(machine.producers)
     state.positions.succeed(machine.positions)
+    state.failures.succeed(machine.failures)
     machine.settings = state.settings
     machine.producers = state.producers
     machine.dedup = state.dedup
     machine.positions = state.positions
+    machine.failures = state.failures
     machine.queues = state.queues
     machine.redrives = state.redrives
     machine.mqtt = state.mqtt

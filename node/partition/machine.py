@@ -13,7 +13,7 @@ from __future__ import annotations
 from functools import partial
 
 from cluster import features
-from node.partition import appending, consuming, transaction_steps, trimming
+from node.partition import appending, consuming, stream_skips, transaction_steps, trimming
 from node.partition import commands as c
 from node.partition.importing import apply_import
 from node.partition.mirrors import copying, undoing
@@ -106,6 +106,8 @@ class PartitionMachine(Partition):
                 reply = consuming.commit_positions(self, command)
             case c.AssignPartition():
                 reply = consuming.assign_partition(self, command)
+            case c.ChangeStreamFailures():
+                reply = stream_skips.change_failures(self, command)
             case c.DropPositions():
                 reply = consuming.drop_subscriptions(self, command.subscription_ids)
             case c.OpenQueue():

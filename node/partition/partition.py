@@ -51,6 +51,7 @@ from node.partition.state import (
     UnknownFormat,
     check_version,
 )
+from node.partition.stream_failures import FailureTable
 from node.partition.time_corrections import TimeCorrections
 from node.partition.transactions import Transactions
 
@@ -69,6 +70,7 @@ TABLES = {
     b"coordinator": "coordinator",
     b"dedup": "dedup",
     b"entries": "entries",
+    b"failures": "failures",
     b"fence": "fence",
     b"groups": "group_rows",
     b"holes": "holes",
@@ -121,6 +123,7 @@ class Partition:
         self.entries = EntryTable(is_active=machine_version >= features.REDIS_STREAMS)
         self.idempotence = IdempotenceWindow()
         self.positions = Positions()
+        self.failures = FailureTable()
         self.accounts = AccountTable()
         self.holes = Holes()
         self.compacted = CompactedOffsets()

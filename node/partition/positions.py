@@ -155,6 +155,13 @@ class Positions(BucketTable[str, Position]):
         self._put(subscription_id, moved, POSITIONS_MAX)
         return True
 
+    def advance(self, subscription_id: str, position: int) -> None:
+        """Moves a position past records that are skipped, and keeps its metadata."""
+        current = self.get(subscription_id)
+        assert current is not None, f"{subscription_id} has skipped records and no position"
+        mark = current.mark and replace(current.mark, offset=position)
+        self._put(subscription_id, current._replace(position=position, mark=mark), POSITIONS_MAX)
+
     def _is_from_owner(self, commit: PositionCommit) -> bool:
         """Returns whether the commit claims to come from the session that owns the partition."""
         return commit.generation is not None and commit.subscription_id in self.owners

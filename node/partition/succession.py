@@ -36,6 +36,7 @@ def take_ids(
     the machine can only be written to a checkpoint."""
     _rename_queues(machine, subscription_ids)
     _rename_positions(machine, subscription_ids)
+    machine.failures = machine.failures.renamed(subscription_ids)
     machine.accounts.rename(subscription_ids)
     machine.mqtt.adopt(subscription_ids, machine.stable_offset, machine.log_time_ms)
     old_producers = machine.producers.items()

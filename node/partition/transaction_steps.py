@@ -17,6 +17,7 @@ from node.partition.partition import Partition
 from node.partition.queues import prepared_acks
 from node.partition.redis_groups import staged
 from node.partition.redis_streams.aborts import end_entries
+from node.partition.stream_skips import pass_skipped
 from node.partition.transactions import OpenTransaction, Transactions
 
 
@@ -160,3 +161,4 @@ def end_inputs(machine: Partition, transaction: int, *, is_committed: bool) -> N
         count_stream_move(machine, subscription_id, position)
         current = machine.positions.get(subscription_id)
         count_consumption(machine, previous[subscription_id], current)
+        pass_skipped(machine, subscription_id)

@@ -4,6 +4,7 @@ import asyncio
 from itertools import count
 
 import grpc
+import pytest
 
 from quorumq.v1.admin_pb2 import SubscriptionConfig
 from quorumq.v1.messaging_pb2 import ConsumeResponse
@@ -53,14 +54,106 @@ async def test_a_retried_record_returns_to_the_same_consumer(library, observer):
     consumer = await library.consumer()
     failed, done = await receive(consumer), await receive(consumer)
     with fails("FeatureNotEnabled"):
-        await settle(consumer, failed, "dead_letter", confirm=False)
+        await settle(consumer, failed, "discard", confirm=False)
     await settle(consumer, failed, "retry", delay_ms=10, confirm=False)
     await settle(consumer, done, confirm=False)
+    await settle(consumer, await receive(consumer), "dead_letter", confirm=False)
     again = await receive(consumer)
-    assert again["offset"] == 0
+    assert (again["offset"], again["failed_attempts"]) == (0, 2)
     await settle(consumer, again)
     await consumer.call("close")
     assert await position(observer, library.topic) == 2
+
+
+async def process(library, consumer, record, is_failing: bool, is_transactional: bool) -> None:
+    if is_transactional:
+        transaction = await library.client.open("transaction")
+        await transaction.call("ack", tokens=[record["token"]])
+        await transaction.call("fail" if is_failing else "commit")
+    else:
+        await settle(consumer, record, "retry" if is_failing else "ack", confirm=False)
+
+
+@pytest.mark.parametrize("is_transactional", [False, True])
+async def test_failing_partitions_leave_the_others_a_window(library, observer, is_transactional):
+    """The first records of partitions 0 and 1 fail, until they are cancelled."""
+    await library.create_topic(partitions=3)
+    await library.subscribe("stream", retry_delay_ms=3_600_000)
+    consumer = await library.consumer(window_records=4)
+    seen = []
+
+    async def process_until(count):
+        while len(seen) < count:
+            record = await receive(consumer)
+            seen.append((record["partition"], record["offset"]))
+            await process(library, consumer, record, seen[-1] in ((0, 0), (1, 0)), is_transactional)
+
+    for partition in range(3):
+        await library.produce(numbered(8, partition=partition))
+        while (partition, 7 if partition == 2 else 0) not in seen:
+            await process_until(len(seen) + 1)
+    await observer.admin.cancel_records(library.topic, SUBSCRIPTION, [(0, 0), (1, 0)])
+    await process_until(24)
+    await consumer.call("close")
+    assert sorted(seen) == [(partition, offset) for partition in range(3) for offset in range(8)]
+    positions = await observer.admin.positions(library.topic, SUBSCRIPTION)
+    assert [at.position for at in positions.values()] == [8, 8, 8]
+
+
+@pytest.mark.parametrize("is_transactional", [False, True])
+async def test_the_attempt_limit_spans_consumers(library, observer, is_transactional):
+    letters = f"{library.topic}.letters"
+    await observer.admin.create_topic(letters, partitions=1)
+    await library.create_topic()
+    settings = {"failed_attempts_max": 3, "dead_letter_topic": letters, "retry_delay_ms": 10}
+    await library.subscribe("stream", **settings)
+    await library.produce(numbered(1))
+    for attempts in ([0], [1, 2]):
+        consumer = await library.consumer()
+        for failed_attempts in attempts:
+            record = await receive(consumer)
+            assert record["failed_attempts"] == failed_attempts
+            await process(library, consumer, record, True, is_transactional)
+        await consumer.call("close")
+    assert await position(observer, library.topic) == 1
+    assert numbers(await library.read_all(topic=letters, start="earliest")) == [0]
+
+
+async def test_closing_commits_the_records_behind_a_dead_letter(library, observer):
+    letters = f"{library.topic}.letters"
+    await observer.admin.create_topic(letters, partitions=1)
+    await library.create_topic()
+    await library.subscribe("stream", dead_letter_topic=letters)
+    await library.produce(numbered(3))
+    consumer = await library.consumer()
+    first, second, third = [await receive(consumer) for _ in range(3)]
+    await settle(consumer, first, "dead_letter", reason="it is bad")
+    await settle(consumer, third, confirm=False)
+    await settle(consumer, second, "dead_letter", confirm=False)
+    await consumer.call("close")
+    assert await position(observer, library.topic) == 3
+    assert numbers(await library.read_all(topic=letters, start="earliest")) == [0, 1]
+
+
+@pytest.mark.parametrize("is_old_node", [False, True])
+async def test_a_retry_survives_a_broken_stream(intercepted, interceptor, is_old_node):
+    """A node of release 0.9.0 must get no report, because it would end the stream."""
+    verdicts = count()
+
+    def intercept(data):
+        response = ConsumeResponse.FromString(data)
+        if is_old_node and response.HasField("assigned"):
+            response.assigned.accepts_failures = False
+        if response.HasField("verdicts") and next(verdicts) == 0:
+            raise Abort(grpc.StatusCode.UNAVAILABLE)
+        return response.SerializeToString()
+
+    await fill_stream(intercepted, numbered(1))
+    interceptor.on_response["Consume"] = intercept
+    consumer = await intercepted.consumer()
+    await settle(consumer, await receive(consumer), "retry", delay_ms=10, confirm=False)
+    assert (await receive(consumer))["failed_attempts"] == 1
+    assert (next(verdicts) == 0) == is_old_node
 
 
 async def test_a_seek_revokes_and_restarts_the_partition(library, observer):

@@ -128,6 +128,58 @@ func (SettlementOutcome) EnumDescriptor() ([]byte, []int) {
 	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{1}
 }
 
+type Verdict int32
+
+const (
+	Verdict_VERDICT_UNSPECIFIED Verdict = 0
+	Verdict_VERDICT_WAIT        Verdict = 1
+	Verdict_VERDICT_RETRY       Verdict = 2
+	Verdict_VERDICT_SKIP        Verdict = 3
+)
+
+// Enum value maps for Verdict.
+var (
+	Verdict_name = map[int32]string{
+		0: "VERDICT_UNSPECIFIED",
+		1: "VERDICT_WAIT",
+		2: "VERDICT_RETRY",
+		3: "VERDICT_SKIP",
+	}
+	Verdict_value = map[string]int32{
+		"VERDICT_UNSPECIFIED": 0,
+		"VERDICT_WAIT":        1,
+		"VERDICT_RETRY":       2,
+		"VERDICT_SKIP":        3,
+	}
+)
+
+func (x Verdict) Enum() *Verdict {
+	p := new(Verdict)
+	*p = x
+	return p
+}
+
+func (x Verdict) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Verdict) Descriptor() protoreflect.EnumDescriptor {
+	return file_quorumq_v1_messaging_proto_enumTypes[2].Descriptor()
+}
+
+func (Verdict) Type() protoreflect.EnumType {
+	return &file_quorumq_v1_messaging_proto_enumTypes[2]
+}
+
+func (x Verdict) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Verdict.Descriptor instead.
+func (Verdict) EnumDescriptor() ([]byte, []int) {
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{2}
+}
+
 type OpenProducerRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          *string                `protobuf:"bytes,1,opt,name=name,proto3,oneof" json:"name,omitempty"`
@@ -3846,6 +3898,7 @@ type ConsumeRequest struct {
 	//	*ConsumeRequest_Resume
 	//	*ConsumeRequest_Close
 	//	*ConsumeRequest_Heartbeat
+	//	*ConsumeRequest_Failures
 	Command       isConsumeRequest_Command `protobuf_oneof:"command"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3960,6 +4013,15 @@ func (x *ConsumeRequest) GetHeartbeat() *Heartbeat {
 	return nil
 }
 
+func (x *ConsumeRequest) GetFailures() *RecordFailures {
+	if x != nil {
+		if x, ok := x.Command.(*ConsumeRequest_Failures); ok {
+			return x.Failures
+		}
+	}
+	return nil
+}
+
 type isConsumeRequest_Command interface {
 	isConsumeRequest_Command()
 }
@@ -3996,6 +4058,10 @@ type ConsumeRequest_Heartbeat struct {
 	Heartbeat *Heartbeat `protobuf:"bytes,8,opt,name=heartbeat,proto3,oneof"`
 }
 
+type ConsumeRequest_Failures struct {
+	Failures *RecordFailures `protobuf:"bytes,9,opt,name=failures,proto3,oneof"`
+}
+
 func (*ConsumeRequest_Open) isConsumeRequest_Command() {}
 
 func (*ConsumeRequest_SetWindow) isConsumeRequest_Command() {}
@@ -4011,6 +4077,196 @@ func (*ConsumeRequest_Resume) isConsumeRequest_Command() {}
 func (*ConsumeRequest_Close) isConsumeRequest_Command() {}
 
 func (*ConsumeRequest_Heartbeat) isConsumeRequest_Command() {}
+
+func (*ConsumeRequest_Failures) isConsumeRequest_Command() {}
+
+type RecordFailures struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Partition     uint32                 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
+	Generation    uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`
+	Failures      []*RecordFailure       `protobuf:"bytes,3,rep,name=failures,proto3" json:"failures,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RecordFailures) Reset() {
+	*x = RecordFailures{}
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[53]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RecordFailures) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RecordFailures) ProtoMessage() {}
+
+func (x *RecordFailures) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[53]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RecordFailures.ProtoReflect.Descriptor instead.
+func (*RecordFailures) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{53}
+}
+
+func (x *RecordFailures) GetPartition() uint32 {
+	if x != nil {
+		return x.Partition
+	}
+	return 0
+}
+
+func (x *RecordFailures) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
+func (x *RecordFailures) GetFailures() []*RecordFailure {
+	if x != nil {
+		return x.Failures
+	}
+	return nil
+}
+
+type RecordFailure struct {
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Offset         uint64                 `protobuf:"varint,1,opt,name=offset,proto3" json:"offset,omitempty"`
+	FailedAttempts uint32                 `protobuf:"varint,2,opt,name=failed_attempts,json=failedAttempts,proto3" json:"failed_attempts,omitempty"`
+	Settlement     *Settlement            `protobuf:"bytes,3,opt,name=settlement,proto3" json:"settlement,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *RecordFailure) Reset() {
+	*x = RecordFailure{}
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[54]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RecordFailure) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RecordFailure) ProtoMessage() {}
+
+func (x *RecordFailure) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[54]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RecordFailure.ProtoReflect.Descriptor instead.
+func (*RecordFailure) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{54}
+}
+
+func (x *RecordFailure) GetOffset() uint64 {
+	if x != nil {
+		return x.Offset
+	}
+	return 0
+}
+
+func (x *RecordFailure) GetFailedAttempts() uint32 {
+	if x != nil {
+		return x.FailedAttempts
+	}
+	return 0
+}
+
+func (x *RecordFailure) GetSettlement() *Settlement {
+	if x != nil {
+		return x.Settlement
+	}
+	return nil
+}
+
+type Verdicts struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Partition     uint32                 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
+	Generation    uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`
+	Verdict       Verdict                `protobuf:"varint,3,opt,name=verdict,proto3,enum=quorumq.v1.Verdict" json:"verdict,omitempty"`
+	Offsets       []uint64               `protobuf:"varint,4,rep,packed,name=offsets,proto3" json:"offsets,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Verdicts) Reset() {
+	*x = Verdicts{}
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[55]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Verdicts) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Verdicts) ProtoMessage() {}
+
+func (x *Verdicts) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[55]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Verdicts.ProtoReflect.Descriptor instead.
+func (*Verdicts) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{55}
+}
+
+func (x *Verdicts) GetPartition() uint32 {
+	if x != nil {
+		return x.Partition
+	}
+	return 0
+}
+
+func (x *Verdicts) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
+func (x *Verdicts) GetVerdict() Verdict {
+	if x != nil {
+		return x.Verdict
+	}
+	return Verdict_VERDICT_UNSPECIFIED
+}
+
+func (x *Verdicts) GetOffsets() []uint64 {
+	if x != nil {
+		return x.Offsets
+	}
+	return nil
+}
 
 type Opened struct {
 	state                  protoimpl.MessageState `protogen:"open.v1"`
@@ -4028,7 +4284,7 @@ type Opened struct {
 
 func (x *Opened) Reset() {
 	*x = Opened{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[53]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4040,7 +4296,7 @@ func (x *Opened) String() string {
 func (*Opened) ProtoMessage() {}
 
 func (x *Opened) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[53]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4053,7 +4309,7 @@ func (x *Opened) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Opened.ProtoReflect.Descriptor instead.
 func (*Opened) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{53}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *Opened) GetSessionId() string {
@@ -4113,17 +4369,18 @@ func (x *Opened) GetAllowsSecondConnection() bool {
 }
 
 type Assigned struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Partition     uint32                 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
-	Generation    uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`
-	Position      uint64                 `protobuf:"varint,3,opt,name=position,proto3" json:"position,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Partition       uint32                 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
+	Generation      uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`
+	Position        uint64                 `protobuf:"varint,3,opt,name=position,proto3" json:"position,omitempty"`
+	AcceptsFailures bool                   `protobuf:"varint,4,opt,name=accepts_failures,json=acceptsFailures,proto3" json:"accepts_failures,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Assigned) Reset() {
 	*x = Assigned{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[54]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4135,7 +4392,7 @@ func (x *Assigned) String() string {
 func (*Assigned) ProtoMessage() {}
 
 func (x *Assigned) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[54]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4148,7 +4405,7 @@ func (x *Assigned) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Assigned.ProtoReflect.Descriptor instead.
 func (*Assigned) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{54}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *Assigned) GetPartition() uint32 {
@@ -4172,6 +4429,13 @@ func (x *Assigned) GetPosition() uint64 {
 	return 0
 }
 
+func (x *Assigned) GetAcceptsFailures() bool {
+	if x != nil {
+		return x.AcceptsFailures
+	}
+	return false
+}
+
 type Revoking struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Partition     uint32                 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
@@ -4183,7 +4447,7 @@ type Revoking struct {
 
 func (x *Revoking) Reset() {
 	*x = Revoking{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[55]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4195,7 +4459,7 @@ func (x *Revoking) String() string {
 func (*Revoking) ProtoMessage() {}
 
 func (x *Revoking) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[55]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4208,7 +4472,7 @@ func (x *Revoking) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revoking.ProtoReflect.Descriptor instead.
 func (*Revoking) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{55}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *Revoking) GetPartition() uint32 {
@@ -4242,7 +4506,7 @@ type Revoked struct {
 
 func (x *Revoked) Reset() {
 	*x = Revoked{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[56]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4254,7 +4518,7 @@ func (x *Revoked) String() string {
 func (*Revoked) ProtoMessage() {}
 
 func (x *Revoked) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[56]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4267,7 +4531,7 @@ func (x *Revoked) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revoked.ProtoReflect.Descriptor instead.
 func (*Revoked) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{56}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *Revoked) GetPartition() uint32 {
@@ -4294,7 +4558,7 @@ type Settled struct {
 
 func (x *Settled) Reset() {
 	*x = Settled{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[57]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4306,7 +4570,7 @@ func (x *Settled) String() string {
 func (*Settled) ProtoMessage() {}
 
 func (x *Settled) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[57]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4319,7 +4583,7 @@ func (x *Settled) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Settled.ProtoReflect.Descriptor instead.
 func (*Settled) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{57}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *Settled) GetSettleId() uint64 {
@@ -4345,7 +4609,7 @@ type Committed struct {
 
 func (x *Committed) Reset() {
 	*x = Committed{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[58]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4357,7 +4621,7 @@ func (x *Committed) String() string {
 func (*Committed) ProtoMessage() {}
 
 func (x *Committed) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[58]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4370,7 +4634,7 @@ func (x *Committed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Committed.ProtoReflect.Descriptor instead.
 func (*Committed) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{58}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *Committed) GetResult() *CommitResult {
@@ -4395,6 +4659,7 @@ type ConsumeResponse struct {
 	//	*ConsumeResponse_Status
 	//	*ConsumeResponse_GoAway
 	//	*ConsumeResponse_RecordSkipped
+	//	*ConsumeResponse_Verdicts
 	Event           isConsumeResponse_Event `protobuf_oneof:"event"`
 	AttachedSettled *Settled                `protobuf:"bytes,12,opt,name=attached_settled,json=attachedSettled,proto3" json:"attached_settled,omitempty"`
 	MoreSettled     []*Settled              `protobuf:"bytes,13,rep,name=more_settled,json=moreSettled,proto3" json:"more_settled,omitempty"`
@@ -4404,7 +4669,7 @@ type ConsumeResponse struct {
 
 func (x *ConsumeResponse) Reset() {
 	*x = ConsumeResponse{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[59]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4416,7 +4681,7 @@ func (x *ConsumeResponse) String() string {
 func (*ConsumeResponse) ProtoMessage() {}
 
 func (x *ConsumeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[59]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4429,7 +4694,7 @@ func (x *ConsumeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeResponse.ProtoReflect.Descriptor instead.
 func (*ConsumeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{59}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *ConsumeResponse) GetEvent() isConsumeResponse_Event {
@@ -4538,6 +4803,15 @@ func (x *ConsumeResponse) GetRecordSkipped() *RecordSkipped {
 	return nil
 }
 
+func (x *ConsumeResponse) GetVerdicts() *Verdicts {
+	if x != nil {
+		if x, ok := x.Event.(*ConsumeResponse_Verdicts); ok {
+			return x.Verdicts
+		}
+	}
+	return nil
+}
+
 func (x *ConsumeResponse) GetAttachedSettled() *Settled {
 	if x != nil {
 		return x.AttachedSettled
@@ -4600,6 +4874,10 @@ type ConsumeResponse_RecordSkipped struct {
 	RecordSkipped *RecordSkipped `protobuf:"bytes,11,opt,name=record_skipped,json=recordSkipped,proto3,oneof"`
 }
 
+type ConsumeResponse_Verdicts struct {
+	Verdicts *Verdicts `protobuf:"bytes,14,opt,name=verdicts,proto3,oneof"`
+}
+
 func (*ConsumeResponse_Opened) isConsumeResponse_Event() {}
 
 func (*ConsumeResponse_Assigned) isConsumeResponse_Event() {}
@@ -4621,6 +4899,8 @@ func (*ConsumeResponse_Status) isConsumeResponse_Event() {}
 func (*ConsumeResponse_GoAway) isConsumeResponse_Event() {}
 
 func (*ConsumeResponse_RecordSkipped) isConsumeResponse_Event() {}
+
+func (*ConsumeResponse_Verdicts) isConsumeResponse_Event() {}
 
 var File_quorumq_v1_messaging_proto protoreflect.FileDescriptor
 
@@ -4985,7 +5265,7 @@ const file_quorumq_v1_messaging_proto_rawDesc = "" +
 	"\breceived\x18\x01 \x01(\v2\x1a.quorumq.v1.ReceivedLeasesH\x00R\breceived\x88\x01\x01B\v\n" +
 	"\t_received\"M\n" +
 	"\x0eReceivedLeases\x12;\n" +
-	"\x0elast_lease_ids\x18\x01 \x03(\v2\x15.quorumq.v1.LastLeaseR\flastLeaseIds\"\xbc\x03\n" +
+	"\x0elast_lease_ids\x18\x01 \x03(\v2\x15.quorumq.v1.LastLeaseR\flastLeaseIds\"\xf6\x03\n" +
 	"\x0eConsumeRequest\x12-\n" +
 	"\x04open\x18\x01 \x01(\v2\x17.quorumq.v1.OpenSessionH\x00R\x04open\x126\n" +
 	"\n" +
@@ -4995,8 +5275,28 @@ const file_quorumq_v1_messaging_proto_rawDesc = "" +
 	"\x05pause\x18\x05 \x01(\v2\x1b.quorumq.v1.PausePartitionsH\x00R\x05pause\x126\n" +
 	"\x06resume\x18\x06 \x01(\v2\x1c.quorumq.v1.ResumePartitionsH\x00R\x06resume\x120\n" +
 	"\x05close\x18\a \x01(\v2\x18.quorumq.v1.CloseSessionH\x00R\x05close\x125\n" +
-	"\theartbeat\x18\b \x01(\v2\x15.quorumq.v1.HeartbeatH\x00R\theartbeatB\t\n" +
-	"\acommand\"\xbe\x02\n" +
+	"\theartbeat\x18\b \x01(\v2\x15.quorumq.v1.HeartbeatH\x00R\theartbeat\x128\n" +
+	"\bfailures\x18\t \x01(\v2\x1a.quorumq.v1.RecordFailuresH\x00R\bfailuresB\t\n" +
+	"\acommand\"\x85\x01\n" +
+	"\x0eRecordFailures\x12\x1c\n" +
+	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x1e\n" +
+	"\n" +
+	"generation\x18\x02 \x01(\x04R\n" +
+	"generation\x125\n" +
+	"\bfailures\x18\x03 \x03(\v2\x19.quorumq.v1.RecordFailureR\bfailures\"\x88\x01\n" +
+	"\rRecordFailure\x12\x16\n" +
+	"\x06offset\x18\x01 \x01(\x04R\x06offset\x12'\n" +
+	"\x0ffailed_attempts\x18\x02 \x01(\rR\x0efailedAttempts\x126\n" +
+	"\n" +
+	"settlement\x18\x03 \x01(\v2\x16.quorumq.v1.SettlementR\n" +
+	"settlement\"\x91\x01\n" +
+	"\bVerdicts\x12\x1c\n" +
+	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x1e\n" +
+	"\n" +
+	"generation\x18\x02 \x01(\x04R\n" +
+	"generation\x12-\n" +
+	"\averdict\x18\x03 \x01(\x0e2\x13.quorumq.v1.VerdictR\averdict\x12\x18\n" +
+	"\aoffsets\x18\x04 \x03(\x04R\aoffsets\"\xbe\x02\n" +
 	"\x06Opened\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\tR\tsessionId\x12\x19\n" +
@@ -5007,13 +5307,14 @@ const file_quorumq_v1_messaging_proto_rawDesc = "" +
 	"\x15heartbeat_interval_ms\x18\x06 \x01(\x03R\x13heartbeatIntervalMs\x12\x1c\n" +
 	"\n" +
 	"sent_at_ms\x18\a \x01(\x03R\bsentAtMs\x128\n" +
-	"\x18allows_second_connection\x18\b \x01(\bR\x16allowsSecondConnection\"d\n" +
+	"\x18allows_second_connection\x18\b \x01(\bR\x16allowsSecondConnection\"\x8f\x01\n" +
 	"\bAssigned\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x02 \x01(\x04R\n" +
 	"generation\x12\x1a\n" +
-	"\bposition\x18\x03 \x01(\x04R\bposition\"c\n" +
+	"\bposition\x18\x03 \x01(\x04R\bposition\x12)\n" +
+	"\x10accepts_failures\x18\x04 \x01(\bR\x0facceptsFailures\"c\n" +
 	"\bRevoking\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x1e\n" +
 	"\n" +
@@ -5029,7 +5330,7 @@ const file_quorumq_v1_messaging_proto_rawDesc = "" +
 	"\tsettle_id\x18\x01 \x01(\x04R\bsettleId\x126\n" +
 	"\aresults\x18\x02 \x03(\v2\x1c.quorumq.v1.SettlementResultR\aresults\"=\n" +
 	"\tCommitted\x120\n" +
-	"\x06result\x18\x01 \x01(\v2\x18.quorumq.v1.CommitResultR\x06result\"\xd6\x05\n" +
+	"\x06result\x18\x01 \x01(\v2\x18.quorumq.v1.CommitResultR\x06result\"\x8a\x06\n" +
 	"\x0fConsumeResponse\x12,\n" +
 	"\x06opened\x18\x01 \x01(\v2\x12.quorumq.v1.OpenedH\x00R\x06opened\x122\n" +
 	"\bassigned\x18\x02 \x01(\v2\x14.quorumq.v1.AssignedH\x00R\bassigned\x122\n" +
@@ -5042,7 +5343,8 @@ const file_quorumq_v1_messaging_proto_rawDesc = "" +
 	"\x06status\x18\t \x01(\v2\x1b.quorumq.v1.PartitionStatusH\x00R\x06status\x12-\n" +
 	"\ago_away\x18\n" +
 	" \x01(\v2\x12.quorumq.v1.GoAwayH\x00R\x06goAway\x12B\n" +
-	"\x0erecord_skipped\x18\v \x01(\v2\x19.quorumq.v1.RecordSkippedH\x00R\rrecordSkipped\x12>\n" +
+	"\x0erecord_skipped\x18\v \x01(\v2\x19.quorumq.v1.RecordSkippedH\x00R\rrecordSkipped\x122\n" +
+	"\bverdicts\x18\x0e \x01(\v2\x14.quorumq.v1.VerdictsH\x00R\bverdicts\x12>\n" +
 	"\x10attached_settled\x18\f \x01(\v2\x13.quorumq.v1.SettledR\x0fattachedSettled\x126\n" +
 	"\fmore_settled\x18\r \x03(\v2\x13.quorumq.v1.SettledR\vmoreSettledB\a\n" +
 	"\x05event*L\n" +
@@ -5056,7 +5358,12 @@ const file_quorumq_v1_messaging_proto_rawDesc = "" +
 	"\"SETTLEMENT_OUTCOME_ALREADY_SETTLED\x10\x02\x12!\n" +
 	"\x1dSETTLEMENT_OUTCOME_LEASE_LOST\x10\x03\x12 \n" +
 	"\x1cSETTLEMENT_OUTCOME_NOT_FOUND\x10\x04\x12%\n" +
-	"!SETTLEMENT_OUTCOME_LEASE_TOO_LONG\x10\x052\x8f\x05\n" +
+	"!SETTLEMENT_OUTCOME_LEASE_TOO_LONG\x10\x05*Y\n" +
+	"\aVerdict\x12\x17\n" +
+	"\x13VERDICT_UNSPECIFIED\x10\x00\x12\x10\n" +
+	"\fVERDICT_WAIT\x10\x01\x12\x11\n" +
+	"\rVERDICT_RETRY\x10\x02\x12\x10\n" +
+	"\fVERDICT_SKIP\x10\x032\x8f\x05\n" +
 	"\x10MessagingService\x12Q\n" +
 	"\fOpenProducer\x12\x1f.quorumq.v1.OpenProducerRequest\x1a .quorumq.v1.OpenProducerResponse\x12B\n" +
 	"\aProduce\x12\x1a.quorumq.v1.ProduceRequest\x1a\x1b.quorumq.v1.ProduceResponse\x12X\n" +
@@ -5083,180 +5390,189 @@ func file_quorumq_v1_messaging_proto_rawDescGZIP() []byte {
 	return file_quorumq_v1_messaging_proto_rawDescData
 }
 
-var file_quorumq_v1_messaging_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_quorumq_v1_messaging_proto_msgTypes = make([]protoimpl.MessageInfo, 60)
+var file_quorumq_v1_messaging_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
+var file_quorumq_v1_messaging_proto_msgTypes = make([]protoimpl.MessageInfo, 63)
 var file_quorumq_v1_messaging_proto_goTypes = []any{
 	(TimeBy)(0),                   // 0: quorumq.v1.TimeBy
 	(SettlementOutcome)(0),        // 1: quorumq.v1.SettlementOutcome
-	(*OpenProducerRequest)(nil),   // 2: quorumq.v1.OpenProducerRequest
-	(*ProducerPartition)(nil),     // 3: quorumq.v1.ProducerPartition
-	(*OpenProducerResponse)(nil),  // 4: quorumq.v1.OpenProducerResponse
-	(*ProducerIdentity)(nil),      // 5: quorumq.v1.ProducerIdentity
-	(*ProduceRequest)(nil),        // 6: quorumq.v1.ProduceRequest
-	(*ProduceResult)(nil),         // 7: quorumq.v1.ProduceResult
-	(*ProduceResponse)(nil),       // 8: quorumq.v1.ProduceResponse
-	(*ProduceStreamRequest)(nil),  // 9: quorumq.v1.ProduceStreamRequest
-	(*ProduceStreamResponse)(nil), // 10: quorumq.v1.ProduceStreamResponse
-	(*OffsetRange)(nil),           // 11: quorumq.v1.OffsetRange
-	(*DeliveryRange)(nil),         // 12: quorumq.v1.DeliveryRange
-	(*Delivery)(nil),              // 13: quorumq.v1.Delivery
-	(*PartitionStatus)(nil),       // 14: quorumq.v1.PartitionStatus
-	(*RecordSkipped)(nil),         // 15: quorumq.v1.RecordSkipped
-	(*Heartbeat)(nil),             // 16: quorumq.v1.Heartbeat
-	(*GoAway)(nil),                // 17: quorumq.v1.GoAway
-	(*Earliest)(nil),              // 18: quorumq.v1.Earliest
-	(*Latest)(nil),                // 19: quorumq.v1.Latest
-	(*StartPosition)(nil),         // 20: quorumq.v1.StartPosition
-	(*ReadPartition)(nil),         // 21: quorumq.v1.ReadPartition
-	(*ReadRequest)(nil),           // 22: quorumq.v1.ReadRequest
-	(*PartitionGrowth)(nil),       // 23: quorumq.v1.PartitionGrowth
-	(*PartitionsAdded)(nil),       // 24: quorumq.v1.PartitionsAdded
-	(*EndOfPartition)(nil),        // 25: quorumq.v1.EndOfPartition
-	(*ReadResponse)(nil),          // 26: quorumq.v1.ReadResponse
-	(*CommitPosition)(nil),        // 27: quorumq.v1.CommitPosition
-	(*CommitRequest)(nil),         // 28: quorumq.v1.CommitRequest
-	(*CommitResult)(nil),          // 29: quorumq.v1.CommitResult
-	(*CommitResponse)(nil),        // 30: quorumq.v1.CommitResponse
-	(*GetPositionsRequest)(nil),   // 31: quorumq.v1.GetPositionsRequest
-	(*PartitionPosition)(nil),     // 32: quorumq.v1.PartitionPosition
-	(*GetPositionsResponse)(nil),  // 33: quorumq.v1.GetPositionsResponse
-	(*Acknowledge)(nil),           // 34: quorumq.v1.Acknowledge
-	(*Release)(nil),               // 35: quorumq.v1.Release
-	(*Retry)(nil),                 // 36: quorumq.v1.Retry
-	(*DeadLetter)(nil),            // 37: quorumq.v1.DeadLetter
-	(*Extend)(nil),                // 38: quorumq.v1.Extend
-	(*Settlement)(nil),            // 39: quorumq.v1.Settlement
-	(*SettlementResult)(nil),      // 40: quorumq.v1.SettlementResult
-	(*AckRequest)(nil),            // 41: quorumq.v1.AckRequest
-	(*AckResponse)(nil),           // 42: quorumq.v1.AckResponse
-	(*PullRequest)(nil),           // 43: quorumq.v1.PullRequest
-	(*PullResponse)(nil),          // 44: quorumq.v1.PullResponse
-	(*LastLease)(nil),             // 45: quorumq.v1.LastLease
-	(*LastOffset)(nil),            // 46: quorumq.v1.LastOffset
-	(*OpenSession)(nil),           // 47: quorumq.v1.OpenSession
-	(*SetWindow)(nil),             // 48: quorumq.v1.SetWindow
-	(*Settle)(nil),                // 49: quorumq.v1.Settle
-	(*PausePartitions)(nil),       // 50: quorumq.v1.PausePartitions
-	(*ResumePartitions)(nil),      // 51: quorumq.v1.ResumePartitions
-	(*CloseSession)(nil),          // 52: quorumq.v1.CloseSession
-	(*ReceivedLeases)(nil),        // 53: quorumq.v1.ReceivedLeases
-	(*ConsumeRequest)(nil),        // 54: quorumq.v1.ConsumeRequest
-	(*Opened)(nil),                // 55: quorumq.v1.Opened
-	(*Assigned)(nil),              // 56: quorumq.v1.Assigned
-	(*Revoking)(nil),              // 57: quorumq.v1.Revoking
-	(*Revoked)(nil),               // 58: quorumq.v1.Revoked
-	(*Settled)(nil),               // 59: quorumq.v1.Settled
-	(*Committed)(nil),             // 60: quorumq.v1.Committed
-	(*ConsumeResponse)(nil),       // 61: quorumq.v1.ConsumeResponse
-	(*RecordBatch)(nil),           // 62: quorumq.v1.RecordBatch
-	(*Error)(nil),                 // 63: quorumq.v1.Error
-	(*Leader)(nil),                // 64: quorumq.v1.Leader
-	(Codec)(0),                    // 65: quorumq.v1.Codec
-	(*Header)(nil),                // 66: quorumq.v1.Header
+	(Verdict)(0),                  // 2: quorumq.v1.Verdict
+	(*OpenProducerRequest)(nil),   // 3: quorumq.v1.OpenProducerRequest
+	(*ProducerPartition)(nil),     // 4: quorumq.v1.ProducerPartition
+	(*OpenProducerResponse)(nil),  // 5: quorumq.v1.OpenProducerResponse
+	(*ProducerIdentity)(nil),      // 6: quorumq.v1.ProducerIdentity
+	(*ProduceRequest)(nil),        // 7: quorumq.v1.ProduceRequest
+	(*ProduceResult)(nil),         // 8: quorumq.v1.ProduceResult
+	(*ProduceResponse)(nil),       // 9: quorumq.v1.ProduceResponse
+	(*ProduceStreamRequest)(nil),  // 10: quorumq.v1.ProduceStreamRequest
+	(*ProduceStreamResponse)(nil), // 11: quorumq.v1.ProduceStreamResponse
+	(*OffsetRange)(nil),           // 12: quorumq.v1.OffsetRange
+	(*DeliveryRange)(nil),         // 13: quorumq.v1.DeliveryRange
+	(*Delivery)(nil),              // 14: quorumq.v1.Delivery
+	(*PartitionStatus)(nil),       // 15: quorumq.v1.PartitionStatus
+	(*RecordSkipped)(nil),         // 16: quorumq.v1.RecordSkipped
+	(*Heartbeat)(nil),             // 17: quorumq.v1.Heartbeat
+	(*GoAway)(nil),                // 18: quorumq.v1.GoAway
+	(*Earliest)(nil),              // 19: quorumq.v1.Earliest
+	(*Latest)(nil),                // 20: quorumq.v1.Latest
+	(*StartPosition)(nil),         // 21: quorumq.v1.StartPosition
+	(*ReadPartition)(nil),         // 22: quorumq.v1.ReadPartition
+	(*ReadRequest)(nil),           // 23: quorumq.v1.ReadRequest
+	(*PartitionGrowth)(nil),       // 24: quorumq.v1.PartitionGrowth
+	(*PartitionsAdded)(nil),       // 25: quorumq.v1.PartitionsAdded
+	(*EndOfPartition)(nil),        // 26: quorumq.v1.EndOfPartition
+	(*ReadResponse)(nil),          // 27: quorumq.v1.ReadResponse
+	(*CommitPosition)(nil),        // 28: quorumq.v1.CommitPosition
+	(*CommitRequest)(nil),         // 29: quorumq.v1.CommitRequest
+	(*CommitResult)(nil),          // 30: quorumq.v1.CommitResult
+	(*CommitResponse)(nil),        // 31: quorumq.v1.CommitResponse
+	(*GetPositionsRequest)(nil),   // 32: quorumq.v1.GetPositionsRequest
+	(*PartitionPosition)(nil),     // 33: quorumq.v1.PartitionPosition
+	(*GetPositionsResponse)(nil),  // 34: quorumq.v1.GetPositionsResponse
+	(*Acknowledge)(nil),           // 35: quorumq.v1.Acknowledge
+	(*Release)(nil),               // 36: quorumq.v1.Release
+	(*Retry)(nil),                 // 37: quorumq.v1.Retry
+	(*DeadLetter)(nil),            // 38: quorumq.v1.DeadLetter
+	(*Extend)(nil),                // 39: quorumq.v1.Extend
+	(*Settlement)(nil),            // 40: quorumq.v1.Settlement
+	(*SettlementResult)(nil),      // 41: quorumq.v1.SettlementResult
+	(*AckRequest)(nil),            // 42: quorumq.v1.AckRequest
+	(*AckResponse)(nil),           // 43: quorumq.v1.AckResponse
+	(*PullRequest)(nil),           // 44: quorumq.v1.PullRequest
+	(*PullResponse)(nil),          // 45: quorumq.v1.PullResponse
+	(*LastLease)(nil),             // 46: quorumq.v1.LastLease
+	(*LastOffset)(nil),            // 47: quorumq.v1.LastOffset
+	(*OpenSession)(nil),           // 48: quorumq.v1.OpenSession
+	(*SetWindow)(nil),             // 49: quorumq.v1.SetWindow
+	(*Settle)(nil),                // 50: quorumq.v1.Settle
+	(*PausePartitions)(nil),       // 51: quorumq.v1.PausePartitions
+	(*ResumePartitions)(nil),      // 52: quorumq.v1.ResumePartitions
+	(*CloseSession)(nil),          // 53: quorumq.v1.CloseSession
+	(*ReceivedLeases)(nil),        // 54: quorumq.v1.ReceivedLeases
+	(*ConsumeRequest)(nil),        // 55: quorumq.v1.ConsumeRequest
+	(*RecordFailures)(nil),        // 56: quorumq.v1.RecordFailures
+	(*RecordFailure)(nil),         // 57: quorumq.v1.RecordFailure
+	(*Verdicts)(nil),              // 58: quorumq.v1.Verdicts
+	(*Opened)(nil),                // 59: quorumq.v1.Opened
+	(*Assigned)(nil),              // 60: quorumq.v1.Assigned
+	(*Revoking)(nil),              // 61: quorumq.v1.Revoking
+	(*Revoked)(nil),               // 62: quorumq.v1.Revoked
+	(*Settled)(nil),               // 63: quorumq.v1.Settled
+	(*Committed)(nil),             // 64: quorumq.v1.Committed
+	(*ConsumeResponse)(nil),       // 65: quorumq.v1.ConsumeResponse
+	(*RecordBatch)(nil),           // 66: quorumq.v1.RecordBatch
+	(*Error)(nil),                 // 67: quorumq.v1.Error
+	(*Leader)(nil),                // 68: quorumq.v1.Leader
+	(Codec)(0),                    // 69: quorumq.v1.Codec
+	(*Header)(nil),                // 70: quorumq.v1.Header
 }
 var file_quorumq_v1_messaging_proto_depIdxs = []int32{
-	3,  // 0: quorumq.v1.OpenProducerResponse.partitions:type_name -> quorumq.v1.ProducerPartition
-	62, // 1: quorumq.v1.ProduceRequest.batch:type_name -> quorumq.v1.RecordBatch
-	5,  // 2: quorumq.v1.ProduceRequest.producer:type_name -> quorumq.v1.ProducerIdentity
-	63, // 3: quorumq.v1.ProduceResult.error:type_name -> quorumq.v1.Error
-	7,  // 4: quorumq.v1.ProduceResponse.results:type_name -> quorumq.v1.ProduceResult
-	63, // 5: quorumq.v1.ProduceResponse.error:type_name -> quorumq.v1.Error
-	64, // 6: quorumq.v1.ProduceResponse.leader:type_name -> quorumq.v1.Leader
-	6,  // 7: quorumq.v1.ProduceStreamRequest.produce:type_name -> quorumq.v1.ProduceRequest
-	8,  // 8: quorumq.v1.ProduceStreamResponse.produced:type_name -> quorumq.v1.ProduceResponse
-	62, // 9: quorumq.v1.Delivery.batch:type_name -> quorumq.v1.RecordBatch
-	12, // 10: quorumq.v1.Delivery.ranges:type_name -> quorumq.v1.DeliveryRange
-	63, // 11: quorumq.v1.PartitionStatus.error:type_name -> quorumq.v1.Error
-	63, // 12: quorumq.v1.RecordSkipped.error:type_name -> quorumq.v1.Error
-	18, // 13: quorumq.v1.StartPosition.earliest:type_name -> quorumq.v1.Earliest
-	19, // 14: quorumq.v1.StartPosition.latest:type_name -> quorumq.v1.Latest
-	20, // 15: quorumq.v1.ReadPartition.start:type_name -> quorumq.v1.StartPosition
-	20, // 16: quorumq.v1.ReadRequest.start:type_name -> quorumq.v1.StartPosition
-	21, // 17: quorumq.v1.ReadRequest.partitions:type_name -> quorumq.v1.ReadPartition
-	65, // 18: quorumq.v1.ReadRequest.accept_codecs:type_name -> quorumq.v1.Codec
+	4,  // 0: quorumq.v1.OpenProducerResponse.partitions:type_name -> quorumq.v1.ProducerPartition
+	66, // 1: quorumq.v1.ProduceRequest.batch:type_name -> quorumq.v1.RecordBatch
+	6,  // 2: quorumq.v1.ProduceRequest.producer:type_name -> quorumq.v1.ProducerIdentity
+	67, // 3: quorumq.v1.ProduceResult.error:type_name -> quorumq.v1.Error
+	8,  // 4: quorumq.v1.ProduceResponse.results:type_name -> quorumq.v1.ProduceResult
+	67, // 5: quorumq.v1.ProduceResponse.error:type_name -> quorumq.v1.Error
+	68, // 6: quorumq.v1.ProduceResponse.leader:type_name -> quorumq.v1.Leader
+	7,  // 7: quorumq.v1.ProduceStreamRequest.produce:type_name -> quorumq.v1.ProduceRequest
+	9,  // 8: quorumq.v1.ProduceStreamResponse.produced:type_name -> quorumq.v1.ProduceResponse
+	66, // 9: quorumq.v1.Delivery.batch:type_name -> quorumq.v1.RecordBatch
+	13, // 10: quorumq.v1.Delivery.ranges:type_name -> quorumq.v1.DeliveryRange
+	67, // 11: quorumq.v1.PartitionStatus.error:type_name -> quorumq.v1.Error
+	67, // 12: quorumq.v1.RecordSkipped.error:type_name -> quorumq.v1.Error
+	19, // 13: quorumq.v1.StartPosition.earliest:type_name -> quorumq.v1.Earliest
+	20, // 14: quorumq.v1.StartPosition.latest:type_name -> quorumq.v1.Latest
+	21, // 15: quorumq.v1.ReadPartition.start:type_name -> quorumq.v1.StartPosition
+	21, // 16: quorumq.v1.ReadRequest.start:type_name -> quorumq.v1.StartPosition
+	22, // 17: quorumq.v1.ReadRequest.partitions:type_name -> quorumq.v1.ReadPartition
+	69, // 18: quorumq.v1.ReadRequest.accept_codecs:type_name -> quorumq.v1.Codec
 	0,  // 19: quorumq.v1.ReadRequest.by:type_name -> quorumq.v1.TimeBy
-	23, // 20: quorumq.v1.PartitionsAdded.growths:type_name -> quorumq.v1.PartitionGrowth
-	63, // 21: quorumq.v1.EndOfPartition.error:type_name -> quorumq.v1.Error
-	13, // 22: quorumq.v1.ReadResponse.delivery:type_name -> quorumq.v1.Delivery
-	14, // 23: quorumq.v1.ReadResponse.status:type_name -> quorumq.v1.PartitionStatus
-	16, // 24: quorumq.v1.ReadResponse.heartbeat:type_name -> quorumq.v1.Heartbeat
-	25, // 25: quorumq.v1.ReadResponse.end_of_partition:type_name -> quorumq.v1.EndOfPartition
-	17, // 26: quorumq.v1.ReadResponse.go_away:type_name -> quorumq.v1.GoAway
-	15, // 27: quorumq.v1.ReadResponse.record_skipped:type_name -> quorumq.v1.RecordSkipped
-	24, // 28: quorumq.v1.ReadResponse.partitions_added:type_name -> quorumq.v1.PartitionsAdded
-	27, // 29: quorumq.v1.CommitRequest.positions:type_name -> quorumq.v1.CommitPosition
-	63, // 30: quorumq.v1.CommitResult.error:type_name -> quorumq.v1.Error
-	29, // 31: quorumq.v1.CommitResponse.results:type_name -> quorumq.v1.CommitResult
-	63, // 32: quorumq.v1.PartitionPosition.error:type_name -> quorumq.v1.Error
-	32, // 33: quorumq.v1.GetPositionsResponse.positions:type_name -> quorumq.v1.PartitionPosition
-	66, // 34: quorumq.v1.DeadLetter.headers:type_name -> quorumq.v1.Header
-	11, // 35: quorumq.v1.Settlement.ranges:type_name -> quorumq.v1.OffsetRange
-	34, // 36: quorumq.v1.Settlement.ack:type_name -> quorumq.v1.Acknowledge
-	35, // 37: quorumq.v1.Settlement.release:type_name -> quorumq.v1.Release
-	36, // 38: quorumq.v1.Settlement.retry:type_name -> quorumq.v1.Retry
-	37, // 39: quorumq.v1.Settlement.dead_letter:type_name -> quorumq.v1.DeadLetter
-	38, // 40: quorumq.v1.Settlement.extend:type_name -> quorumq.v1.Extend
-	11, // 41: quorumq.v1.SettlementResult.range:type_name -> quorumq.v1.OffsetRange
+	24, // 20: quorumq.v1.PartitionsAdded.growths:type_name -> quorumq.v1.PartitionGrowth
+	67, // 21: quorumq.v1.EndOfPartition.error:type_name -> quorumq.v1.Error
+	14, // 22: quorumq.v1.ReadResponse.delivery:type_name -> quorumq.v1.Delivery
+	15, // 23: quorumq.v1.ReadResponse.status:type_name -> quorumq.v1.PartitionStatus
+	17, // 24: quorumq.v1.ReadResponse.heartbeat:type_name -> quorumq.v1.Heartbeat
+	26, // 25: quorumq.v1.ReadResponse.end_of_partition:type_name -> quorumq.v1.EndOfPartition
+	18, // 26: quorumq.v1.ReadResponse.go_away:type_name -> quorumq.v1.GoAway
+	16, // 27: quorumq.v1.ReadResponse.record_skipped:type_name -> quorumq.v1.RecordSkipped
+	25, // 28: quorumq.v1.ReadResponse.partitions_added:type_name -> quorumq.v1.PartitionsAdded
+	28, // 29: quorumq.v1.CommitRequest.positions:type_name -> quorumq.v1.CommitPosition
+	67, // 30: quorumq.v1.CommitResult.error:type_name -> quorumq.v1.Error
+	30, // 31: quorumq.v1.CommitResponse.results:type_name -> quorumq.v1.CommitResult
+	67, // 32: quorumq.v1.PartitionPosition.error:type_name -> quorumq.v1.Error
+	33, // 33: quorumq.v1.GetPositionsResponse.positions:type_name -> quorumq.v1.PartitionPosition
+	70, // 34: quorumq.v1.DeadLetter.headers:type_name -> quorumq.v1.Header
+	12, // 35: quorumq.v1.Settlement.ranges:type_name -> quorumq.v1.OffsetRange
+	35, // 36: quorumq.v1.Settlement.ack:type_name -> quorumq.v1.Acknowledge
+	36, // 37: quorumq.v1.Settlement.release:type_name -> quorumq.v1.Release
+	37, // 38: quorumq.v1.Settlement.retry:type_name -> quorumq.v1.Retry
+	38, // 39: quorumq.v1.Settlement.dead_letter:type_name -> quorumq.v1.DeadLetter
+	39, // 40: quorumq.v1.Settlement.extend:type_name -> quorumq.v1.Extend
+	12, // 41: quorumq.v1.SettlementResult.range:type_name -> quorumq.v1.OffsetRange
 	1,  // 42: quorumq.v1.SettlementResult.outcome:type_name -> quorumq.v1.SettlementOutcome
-	63, // 43: quorumq.v1.SettlementResult.error:type_name -> quorumq.v1.Error
-	39, // 44: quorumq.v1.AckRequest.settlements:type_name -> quorumq.v1.Settlement
-	40, // 45: quorumq.v1.AckResponse.results:type_name -> quorumq.v1.SettlementResult
-	65, // 46: quorumq.v1.PullRequest.accept_codecs:type_name -> quorumq.v1.Codec
-	13, // 47: quorumq.v1.PullResponse.deliveries:type_name -> quorumq.v1.Delivery
-	14, // 48: quorumq.v1.PullResponse.statuses:type_name -> quorumq.v1.PartitionStatus
-	15, // 49: quorumq.v1.PullResponse.records_skipped:type_name -> quorumq.v1.RecordSkipped
-	65, // 50: quorumq.v1.OpenSession.accept_codecs:type_name -> quorumq.v1.Codec
-	45, // 51: quorumq.v1.OpenSession.last_lease_ids:type_name -> quorumq.v1.LastLease
-	46, // 52: quorumq.v1.OpenSession.last_offsets:type_name -> quorumq.v1.LastOffset
-	39, // 53: quorumq.v1.Settle.settlements:type_name -> quorumq.v1.Settlement
-	53, // 54: quorumq.v1.CloseSession.received:type_name -> quorumq.v1.ReceivedLeases
-	45, // 55: quorumq.v1.ReceivedLeases.last_lease_ids:type_name -> quorumq.v1.LastLease
-	47, // 56: quorumq.v1.ConsumeRequest.open:type_name -> quorumq.v1.OpenSession
-	48, // 57: quorumq.v1.ConsumeRequest.set_window:type_name -> quorumq.v1.SetWindow
-	49, // 58: quorumq.v1.ConsumeRequest.settle:type_name -> quorumq.v1.Settle
-	27, // 59: quorumq.v1.ConsumeRequest.commit:type_name -> quorumq.v1.CommitPosition
-	50, // 60: quorumq.v1.ConsumeRequest.pause:type_name -> quorumq.v1.PausePartitions
-	51, // 61: quorumq.v1.ConsumeRequest.resume:type_name -> quorumq.v1.ResumePartitions
-	52, // 62: quorumq.v1.ConsumeRequest.close:type_name -> quorumq.v1.CloseSession
-	16, // 63: quorumq.v1.ConsumeRequest.heartbeat:type_name -> quorumq.v1.Heartbeat
-	40, // 64: quorumq.v1.Settled.results:type_name -> quorumq.v1.SettlementResult
-	29, // 65: quorumq.v1.Committed.result:type_name -> quorumq.v1.CommitResult
-	55, // 66: quorumq.v1.ConsumeResponse.opened:type_name -> quorumq.v1.Opened
-	56, // 67: quorumq.v1.ConsumeResponse.assigned:type_name -> quorumq.v1.Assigned
-	57, // 68: quorumq.v1.ConsumeResponse.revoking:type_name -> quorumq.v1.Revoking
-	58, // 69: quorumq.v1.ConsumeResponse.revoked:type_name -> quorumq.v1.Revoked
-	13, // 70: quorumq.v1.ConsumeResponse.delivery:type_name -> quorumq.v1.Delivery
-	59, // 71: quorumq.v1.ConsumeResponse.settled:type_name -> quorumq.v1.Settled
-	60, // 72: quorumq.v1.ConsumeResponse.committed:type_name -> quorumq.v1.Committed
-	16, // 73: quorumq.v1.ConsumeResponse.heartbeat:type_name -> quorumq.v1.Heartbeat
-	14, // 74: quorumq.v1.ConsumeResponse.status:type_name -> quorumq.v1.PartitionStatus
-	17, // 75: quorumq.v1.ConsumeResponse.go_away:type_name -> quorumq.v1.GoAway
-	15, // 76: quorumq.v1.ConsumeResponse.record_skipped:type_name -> quorumq.v1.RecordSkipped
-	59, // 77: quorumq.v1.ConsumeResponse.attached_settled:type_name -> quorumq.v1.Settled
-	59, // 78: quorumq.v1.ConsumeResponse.more_settled:type_name -> quorumq.v1.Settled
-	2,  // 79: quorumq.v1.MessagingService.OpenProducer:input_type -> quorumq.v1.OpenProducerRequest
-	6,  // 80: quorumq.v1.MessagingService.Produce:input_type -> quorumq.v1.ProduceRequest
-	9,  // 81: quorumq.v1.MessagingService.ProduceStream:input_type -> quorumq.v1.ProduceStreamRequest
-	22, // 82: quorumq.v1.MessagingService.Read:input_type -> quorumq.v1.ReadRequest
-	28, // 83: quorumq.v1.MessagingService.Commit:input_type -> quorumq.v1.CommitRequest
-	31, // 84: quorumq.v1.MessagingService.GetPositions:input_type -> quorumq.v1.GetPositionsRequest
-	54, // 85: quorumq.v1.MessagingService.Consume:input_type -> quorumq.v1.ConsumeRequest
-	43, // 86: quorumq.v1.MessagingService.Pull:input_type -> quorumq.v1.PullRequest
-	41, // 87: quorumq.v1.MessagingService.Ack:input_type -> quorumq.v1.AckRequest
-	4,  // 88: quorumq.v1.MessagingService.OpenProducer:output_type -> quorumq.v1.OpenProducerResponse
-	8,  // 89: quorumq.v1.MessagingService.Produce:output_type -> quorumq.v1.ProduceResponse
-	10, // 90: quorumq.v1.MessagingService.ProduceStream:output_type -> quorumq.v1.ProduceStreamResponse
-	26, // 91: quorumq.v1.MessagingService.Read:output_type -> quorumq.v1.ReadResponse
-	30, // 92: quorumq.v1.MessagingService.Commit:output_type -> quorumq.v1.CommitResponse
-	33, // 93: quorumq.v1.MessagingService.GetPositions:output_type -> quorumq.v1.GetPositionsResponse
-	61, // 94: quorumq.v1.MessagingService.Consume:output_type -> quorumq.v1.ConsumeResponse
-	44, // 95: quorumq.v1.MessagingService.Pull:output_type -> quorumq.v1.PullResponse
-	42, // 96: quorumq.v1.MessagingService.Ack:output_type -> quorumq.v1.AckResponse
-	88, // [88:97] is the sub-list for method output_type
-	79, // [79:88] is the sub-list for method input_type
-	79, // [79:79] is the sub-list for extension type_name
-	79, // [79:79] is the sub-list for extension extendee
-	0,  // [0:79] is the sub-list for field type_name
+	67, // 43: quorumq.v1.SettlementResult.error:type_name -> quorumq.v1.Error
+	40, // 44: quorumq.v1.AckRequest.settlements:type_name -> quorumq.v1.Settlement
+	41, // 45: quorumq.v1.AckResponse.results:type_name -> quorumq.v1.SettlementResult
+	69, // 46: quorumq.v1.PullRequest.accept_codecs:type_name -> quorumq.v1.Codec
+	14, // 47: quorumq.v1.PullResponse.deliveries:type_name -> quorumq.v1.Delivery
+	15, // 48: quorumq.v1.PullResponse.statuses:type_name -> quorumq.v1.PartitionStatus
+	16, // 49: quorumq.v1.PullResponse.records_skipped:type_name -> quorumq.v1.RecordSkipped
+	69, // 50: quorumq.v1.OpenSession.accept_codecs:type_name -> quorumq.v1.Codec
+	46, // 51: quorumq.v1.OpenSession.last_lease_ids:type_name -> quorumq.v1.LastLease
+	47, // 52: quorumq.v1.OpenSession.last_offsets:type_name -> quorumq.v1.LastOffset
+	40, // 53: quorumq.v1.Settle.settlements:type_name -> quorumq.v1.Settlement
+	54, // 54: quorumq.v1.CloseSession.received:type_name -> quorumq.v1.ReceivedLeases
+	46, // 55: quorumq.v1.ReceivedLeases.last_lease_ids:type_name -> quorumq.v1.LastLease
+	48, // 56: quorumq.v1.ConsumeRequest.open:type_name -> quorumq.v1.OpenSession
+	49, // 57: quorumq.v1.ConsumeRequest.set_window:type_name -> quorumq.v1.SetWindow
+	50, // 58: quorumq.v1.ConsumeRequest.settle:type_name -> quorumq.v1.Settle
+	28, // 59: quorumq.v1.ConsumeRequest.commit:type_name -> quorumq.v1.CommitPosition
+	51, // 60: quorumq.v1.ConsumeRequest.pause:type_name -> quorumq.v1.PausePartitions
+	52, // 61: quorumq.v1.ConsumeRequest.resume:type_name -> quorumq.v1.ResumePartitions
+	53, // 62: quorumq.v1.ConsumeRequest.close:type_name -> quorumq.v1.CloseSession
+	17, // 63: quorumq.v1.ConsumeRequest.heartbeat:type_name -> quorumq.v1.Heartbeat
+	56, // 64: quorumq.v1.ConsumeRequest.failures:type_name -> quorumq.v1.RecordFailures
+	57, // 65: quorumq.v1.RecordFailures.failures:type_name -> quorumq.v1.RecordFailure
+	40, // 66: quorumq.v1.RecordFailure.settlement:type_name -> quorumq.v1.Settlement
+	2,  // 67: quorumq.v1.Verdicts.verdict:type_name -> quorumq.v1.Verdict
+	41, // 68: quorumq.v1.Settled.results:type_name -> quorumq.v1.SettlementResult
+	30, // 69: quorumq.v1.Committed.result:type_name -> quorumq.v1.CommitResult
+	59, // 70: quorumq.v1.ConsumeResponse.opened:type_name -> quorumq.v1.Opened
+	60, // 71: quorumq.v1.ConsumeResponse.assigned:type_name -> quorumq.v1.Assigned
+	61, // 72: quorumq.v1.ConsumeResponse.revoking:type_name -> quorumq.v1.Revoking
+	62, // 73: quorumq.v1.ConsumeResponse.revoked:type_name -> quorumq.v1.Revoked
+	14, // 74: quorumq.v1.ConsumeResponse.delivery:type_name -> quorumq.v1.Delivery
+	63, // 75: quorumq.v1.ConsumeResponse.settled:type_name -> quorumq.v1.Settled
+	64, // 76: quorumq.v1.ConsumeResponse.committed:type_name -> quorumq.v1.Committed
+	17, // 77: quorumq.v1.ConsumeResponse.heartbeat:type_name -> quorumq.v1.Heartbeat
+	15, // 78: quorumq.v1.ConsumeResponse.status:type_name -> quorumq.v1.PartitionStatus
+	18, // 79: quorumq.v1.ConsumeResponse.go_away:type_name -> quorumq.v1.GoAway
+	16, // 80: quorumq.v1.ConsumeResponse.record_skipped:type_name -> quorumq.v1.RecordSkipped
+	58, // 81: quorumq.v1.ConsumeResponse.verdicts:type_name -> quorumq.v1.Verdicts
+	63, // 82: quorumq.v1.ConsumeResponse.attached_settled:type_name -> quorumq.v1.Settled
+	63, // 83: quorumq.v1.ConsumeResponse.more_settled:type_name -> quorumq.v1.Settled
+	3,  // 84: quorumq.v1.MessagingService.OpenProducer:input_type -> quorumq.v1.OpenProducerRequest
+	7,  // 85: quorumq.v1.MessagingService.Produce:input_type -> quorumq.v1.ProduceRequest
+	10, // 86: quorumq.v1.MessagingService.ProduceStream:input_type -> quorumq.v1.ProduceStreamRequest
+	23, // 87: quorumq.v1.MessagingService.Read:input_type -> quorumq.v1.ReadRequest
+	29, // 88: quorumq.v1.MessagingService.Commit:input_type -> quorumq.v1.CommitRequest
+	32, // 89: quorumq.v1.MessagingService.GetPositions:input_type -> quorumq.v1.GetPositionsRequest
+	55, // 90: quorumq.v1.MessagingService.Consume:input_type -> quorumq.v1.ConsumeRequest
+	44, // 91: quorumq.v1.MessagingService.Pull:input_type -> quorumq.v1.PullRequest
+	42, // 92: quorumq.v1.MessagingService.Ack:input_type -> quorumq.v1.AckRequest
+	5,  // 93: quorumq.v1.MessagingService.OpenProducer:output_type -> quorumq.v1.OpenProducerResponse
+	9,  // 94: quorumq.v1.MessagingService.Produce:output_type -> quorumq.v1.ProduceResponse
+	11, // 95: quorumq.v1.MessagingService.ProduceStream:output_type -> quorumq.v1.ProduceStreamResponse
+	27, // 96: quorumq.v1.MessagingService.Read:output_type -> quorumq.v1.ReadResponse
+	31, // 97: quorumq.v1.MessagingService.Commit:output_type -> quorumq.v1.CommitResponse
+	34, // 98: quorumq.v1.MessagingService.GetPositions:output_type -> quorumq.v1.GetPositionsResponse
+	65, // 99: quorumq.v1.MessagingService.Consume:output_type -> quorumq.v1.ConsumeResponse
+	45, // 100: quorumq.v1.MessagingService.Pull:output_type -> quorumq.v1.PullResponse
+	43, // 101: quorumq.v1.MessagingService.Ack:output_type -> quorumq.v1.AckResponse
+	93, // [93:102] is the sub-list for method output_type
+	84, // [84:93] is the sub-list for method input_type
+	84, // [84:84] is the sub-list for extension type_name
+	84, // [84:84] is the sub-list for extension extendee
+	0,  // [0:84] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_messaging_proto_init() }
@@ -5318,8 +5634,9 @@ func file_quorumq_v1_messaging_proto_init() {
 		(*ConsumeRequest_Resume)(nil),
 		(*ConsumeRequest_Close)(nil),
 		(*ConsumeRequest_Heartbeat)(nil),
+		(*ConsumeRequest_Failures)(nil),
 	}
-	file_quorumq_v1_messaging_proto_msgTypes[59].OneofWrappers = []any{
+	file_quorumq_v1_messaging_proto_msgTypes[62].OneofWrappers = []any{
 		(*ConsumeResponse_Opened)(nil),
 		(*ConsumeResponse_Assigned)(nil),
 		(*ConsumeResponse_Revoking)(nil),
@@ -5331,14 +5648,15 @@ func file_quorumq_v1_messaging_proto_init() {
 		(*ConsumeResponse_Status)(nil),
 		(*ConsumeResponse_GoAway)(nil),
 		(*ConsumeResponse_RecordSkipped)(nil),
+		(*ConsumeResponse_Verdicts)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorumq_v1_messaging_proto_rawDesc), len(file_quorumq_v1_messaging_proto_rawDesc)),
-			NumEnums:      2,
-			NumMessages:   60,
+			NumEnums:      3,
+			NumMessages:   63,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

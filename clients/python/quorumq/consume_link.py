@@ -340,6 +340,9 @@ class ConsumeLink:
         elif event == "committed":
             self.settler.committed(response.committed.result)
             self._inbox.tell()
+        elif event == "verdicts":
+            self.settler.retries.answered(response.verdicts)
+            self._inbox.tell()
         elif event == "assigned":
             self.settler.lose_all(self.settler.positions.assigned(response.assigned))
             self._inbox.tell()

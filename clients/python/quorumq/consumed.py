@@ -192,12 +192,11 @@ class ConsumedRecord(NamedTuple):
     def retry(self, *, delay_ms: Duration | None = None, reason: str = "") -> None:
         """Counts a failed attempt, and has the record redelivered after a delay.
 
-        When a record reaches a queue's `failed_attempts_max`, it is dead-lettered instead. A stream
-        subscription has no attempt limit, and redelivers to the same consumer.
+        When a record reaches the subscription's `failed_attempts_max`, it is dead-lettered instead.
+        A stream subscription redelivers to the same consumer.
 
         Args:
-            delay_ms: The delay. The default is a queue's exponential backoff, or 1 second for a
-                stream.
+            delay_ms: The delay. The default is the subscription's backoff.
             reason: A description of the failure for operators, truncated to 1,000 bytes.
 
         Raises:
@@ -210,7 +209,9 @@ class ConsumedRecord(NamedTuple):
         self.held.settle(self, OTHERWISE, action)
 
     def dead_letter(self, *, reason: str = "", headers: Headers = ()) -> None:
-        """Moves the record to the queue's dead-letter target. A queue without one keeps it.
+        """Moves the record to the subscription's dead-letter target.
+
+        A queue without one keeps the record, and a stream subscription without one retries it.
 
         Args:
             reason: A description of the failure for operators, truncated to 1,000 bytes.
@@ -218,7 +219,6 @@ class ConsumedRecord(NamedTuple):
 
         Raises:
             ValueError: There are more than 100 headers, or they exceed 32,000 bytes in total.
-            FeatureNotEnabled: The subscription is a stream, which has no dead letters.
         """
         headers = header_pairs(headers)
         letter = messaging_pb2.DeadLetter(headers=[encoded_header(header) for header in headers])

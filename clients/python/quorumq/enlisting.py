@@ -26,8 +26,9 @@ from quorumq.consumed import (
 from quorumq.errors import FailedPrecondition, LeaseLost
 from quorumq.inbox import Inbox
 from quorumq.rewinding import first_retried, rewind
-from quorumq.settling import RETRY_S, Settler
+from quorumq.settling import Settler
 from quorumq.stream_positions import AssignedPartition
+from quorumq.stream_retries import RETRY_S
 from quorumq.v1 import messaging_pb2 as pb
 
 _RANGES_MAX = 5_000  # of one entry of a step
@@ -134,17 +135,16 @@ class EnlistedRecords:
         self._inbox.tell()
 
     def aborted(self, enlisted: Enlisted, action: Action, reason: str) -> None:
-        has_failed = action.HasField("retry")
         firsts: dict[int, int] = {}
         for held, records in _still_enlisted(enlisted).items():
             if held.lease_id:
                 self._give_back(held, records, action)
                 continue
             for record in records.values():
-                self._positions.of(held.partition).count_attempt(record, has_failed)
+                self._settler.retries.count_attempt(record, action)
             firsts[held.partition] = min(firsts.get(held.partition, min(records)), *records)
         for partition, first in firsts.items():
-            self.rewind(partition, first, RETRY_S if has_failed else _REWIND_PAUSE_S)
+            self.rewind(partition, first, 0.0 if action.HasField("retry") else _REWIND_PAUSE_S)
             if reason == "STALE_GENERATION":
                 self._settler.ask_position(partition)
 

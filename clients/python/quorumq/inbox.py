@@ -104,13 +104,16 @@ class Inbox:
         )
         try:
             held.batch = ReadBatch(self._topic, delivery)
-            held.hold(held.batch, [whole], first - 1)
+            held.hold(held.batch, delivery.ranges or [whole], first - 1)
         except QuorumqError as error:
             error.message = f"partition {delivery.partition}, offset {first}: {error.message}"
             settler.positions.of(delivery.partition).unreadable = max(first, delivery.base_offset)
             self.put(error)
             return
         settler.positions.take(held, delivery.next_offset)
+        for failed in delivery.ranges if held.left else ():
+            counts = failed.delivery_count, failed.failed_attempts
+            settler.positions.of(held.partition).attempts[failed.first] = counts
         if held.left:
             settler.take(held)
             if (paused := settler.positions.of(held.partition).paused) is None:
@@ -170,10 +173,10 @@ class Inbox:
         records = held.records(self._unread)
         return records if held.has_passed is None else filter(held.admit, records)
 
-    def give(self, record: ConsumedRecord) -> None:
+    def give(self, record: ConsumedRecord, is_first: bool) -> None:
         """Once more."""
         if not self.is_stopped:
-            self._waiting.appendleft(record)
+            self._waiting.insert(0 if is_first else len(self._waiting), record)
             self.tell()
 
     def drop(self, held: HeldRecords) -> None:

@@ -28,7 +28,8 @@ def first_retried(at: AssignedPartition) -> int | None:
 
 
 def rewind(inbox: Inbox, settler: Settler, partition: int, first: int, delay_s: float) -> None:
-    """Pauses the partition, and then continues at `first`, or at its position if that is later."""
+    """Pauses the partition, and then continues at `first`, or at its position if that is later.
+    The pause also lasts while a failure awaits its verdict, which then rewinds again."""
     at = settler.positions.of(partition)
     if (retried := first_retried(at)) is not None:
         first = min(first, retried)
@@ -41,7 +42,8 @@ def rewind(inbox: Inbox, settler: Settler, partition: int, first: int, delay_s: 
         settler.ended(old, len(offsets))
         if not old.left:
             at.held.remove(old)
-        if ranges := _ranges(at, [offset for offset in offsets if offset >= at.position]):
+        due = [offset for offset in offsets if offset >= at.position and offset not in at.skipped]
+        if ranges := _ranges(at, due):
             assert batch is not None
             new = inbox.new_held(settler, partition, 0)
             new.batch = batch
@@ -79,7 +81,7 @@ def _ranges(at: AssignedPartition, offsets: list[int]) -> list[DeliveryRange]:
 
 
 def _resume(inbox: Inbox, at: AssignedPartition, paused: list[HeldRecords]) -> None:
-    if at.paused is paused:  # Otherwise the partition was rewound again.
+    if at.paused is paused and not at.reports:  # Otherwise the partition is rewound again.
         at.paused = None
         for held in paused:
             inbox.offer(held)

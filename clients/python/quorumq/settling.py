@@ -37,8 +37,9 @@ from quorumq.consumed import (
     RecordHolder,
     cut_reason,
 )
-from quorumq.errors import FeatureNotEnabled, LeaseLost, QuorumqError, from_message
+from quorumq.errors import LeaseLost, QuorumqError, from_message
 from quorumq.stream_positions import StreamPositions
+from quorumq.stream_retries import StreamRetries
 from quorumq.v1 import messaging_pb2
 from quorumq.v1.messaging_pb2 import ConsumeRequest
 
@@ -47,7 +48,6 @@ from quorumq.v1.messaging_pb2 import ConsumeRequest
 # if this process dies.
 TOLD_TOGETHER_S, AWAITED_TOLD_TOGETHER_S = 0.05, 0.01
 SMALL_WINDOW = 32  # Up to this size, queue settlements are never delayed.
-RETRY_S = 1.0  # of a stream subscription, unless the program says otherwise
 RANGES_MAX = 10_000  # of one request, and those of one more delivery; nodes take 20,000
 UNANSWERED_MAX = 32  # requests
 SLOW_S = 0.2  # without an answer: some partition of the request holds up the others
@@ -107,7 +107,7 @@ class Settler:
         wake: Callable[[], None],
         *,
         positions: StreamPositions,
-        give: Callable[[ConsumedRecord], None],
+        give: Callable[[ConsumedRecord, bool], None],
         drop: Callable[[HeldRecords], None],
         on_lost: Callable[[int, int], None],
         window_records: int,
@@ -118,7 +118,7 @@ class Settler:
         self.told_together_s = AWAITED_TOLD_TOGETHER_S  # unless it is known that nothing waits
         self.positions = positions
         self._wake = wake
-        self._give = give
+        self.retries = StreamRetries(self, give, wake)
         self._drop = drop
         self._on_lost = on_lost
         self.window_records = window_records
@@ -251,31 +251,7 @@ class Settler:
         self.ended(held, held.lose())
 
     def give_again(self, record: ConsumedRecord, action: Action) -> None:
-        """After a retry's delay. Raises FeatureNotEnabled."""
-        held, index = record.held, record.offset - record.held.first_offset
-        if action.HasField("dead_letter"):
-            raise FeatureNotEnabled("a stream subscription has no dead letters")
-        has_failed = action.HasField("retry")
-        delay_s = RETRY_S if has_failed else 0.0
-        if action.retry.HasField("delay_ms"):
-            delay_s = action.retry.delay_ms / 1000
-        if held.states[index] != HELD:  # It was lost while another thread settled it.
-            return
-        at = self.positions.of(held.partition)
-        count, failed = at.count_attempt(record, has_failed)
-        if at.is_transactional:  # No later record could be committed before this one.
-            self.holder.rewind(held.partition, record.offset, delay_s)
-            return
-        again = record._replace(delivery_count=count, failed_attempts=failed)
-
-        def give() -> None:
-            if held.states[index] == OTHERWISE:  # else the partition was revoked
-                held.states[index] = HELD
-                held.again[again.offset] = again.delivery_count
-                self._give(again)
-
-        held.states[index] = OTHERWISE
-        asyncio.get_running_loop().call_later(delay_s, give)
+        self.retries.give_again(record, action)
 
     def committed(self, result: messaging_pb2.CommitResult) -> None:
         """An answer to a position."""
@@ -335,7 +311,7 @@ class Settler:
         if self._must_flush:
             self._must_flush = False
             return ConsumeRequest(heartbeat=messaging_pb2.Heartbeat())
-        return self._next_settle() or self.positions.next_request()
+        return self._next_settle() or self.retries.next_request() or self.positions.next_request()
 
     def _next_settle(self) -> ConsumeRequest | None:
         if self._again:

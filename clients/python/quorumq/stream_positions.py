@@ -9,13 +9,21 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
-from quorumq.consumed import ConsumedRecord, HeldRecords
+from quorumq.consumed import Action, ConsumedRecord, HeldRecords
 from quorumq.v1 import messaging_pb2
 from quorumq.v1.columns_pb2 import OpaqueDelivery
 from quorumq.v1.messaging_pb2 import CommitPosition, ConsumeRequest
 
 PartitionListener = Callable[[int], object]
+
+
+class FailureReport(NamedTuple):
+    """Holds the next delivery of a record that has failed, and what the program has asked for."""
+
+    record: ConsumedRecord
+    action: Action
 
 
 @dataclass(slots=True)
@@ -28,7 +36,11 @@ class AssignedPartition:
     `attempts`: by offset, the next delivery_count and failed_attempts of a record that was given
     back. `paused`: the deliveries that wait for `resume_at` after it was rewound. `is_doubted`: the
     stored position may be ahead of the consumer's. `unreadable`: the offset of the last batch that
-    could not be decoded."""
+    could not be decoded.
+
+    `reports`: by offset, the failures that await a verdict to retry or to skip. Of these, `unsent`
+    were not sent on this stream, and `unanswered` have had no verdict at all. `skipped`: the
+    uncommitted records that must not be delivered again."""
 
     generation: int
     next_offset: int
@@ -43,11 +55,11 @@ class AssignedPartition:
     resume_at: float = 0.0
     is_doubted: bool = False
     unreadable: int = -1
-
-    def count_attempt(self, record: ConsumedRecord, has_failed: bool) -> tuple[int, int]:
-        counts = record.delivery_count + 1, record.failed_attempts + has_failed
-        self.attempts[record.offset] = counts
-        return counts
+    accepts_failures: bool = False
+    reports: dict[int, FailureReport] = field(default_factory=dict)
+    unsent: dict[int, None] = field(default_factory=dict)
+    unanswered: set[int] = field(default_factory=set)
+    skipped: set[int] = field(default_factory=set)
 
     def reached(self) -> int:
         """The position that can be committed."""
@@ -69,17 +81,29 @@ class StreamPositions:
 
     @property
     def is_idle(self) -> bool:
-        """All that can be committed is."""
-        return all(at.reached() <= at.position for at in self._assigned.values())
+        """All that can be committed is, and all failures are answered."""
+        return all(
+            at.reached() <= at.position and not at.unanswered for at in self._assigned.values()
+        )
 
     @property
     def is_told(self) -> bool:
-        """All that can be committed was told on this stream."""
-        return all(at.reached() <= at.told for at in self._assigned.values())
+        """All that can be committed was told on this stream. A verdict may add to that."""
+        return all(
+            at.reached() <= at.told and not (at.is_back and at.unanswered)
+            for at in self._assigned.values()
+        )
 
     def of(self, partition: int) -> AssignedPartition:
         """Returns a partition of which the program holds a record."""
         return self._assigned[partition]
+
+    def current(self, partition: int, generation: int) -> AssignedPartition | None:
+        at = self._assigned.get(partition)
+        return at if at is not None and at.generation == generation else None
+
+    def with_unsent_reports(self) -> list[tuple[int, AssignedPartition]]:
+        return [(number, at) for number, at in self._assigned.items() if at.unsent and at.is_back]
 
     def begin_stream(self) -> None:
         self._unanswered.clear()
@@ -105,9 +129,12 @@ class StreamPositions:
         known = self._assigned.get(partition)
         if known is not None and known.generation == event.generation:
             known.is_back = True
+            known.accepts_failures = event.accepts_failures
+            known.unsent = dict.fromkeys(known.reports)
             return ()
         lost = self.revoked(partition)
         at = AssignedPartition(event.generation, position, position, position)
+        at.accepts_failures = event.accepts_failures
         self._assigned[partition] = at
         self._on_assigned(partition)
         return lost
@@ -127,8 +154,7 @@ class StreamPositions:
 
     def expected(self, delivery: OpaqueDelivery) -> int | None:
         """Returns the first offset that is new, or None if the delivery must be ignored."""
-        at = self._assigned.get(delivery.partition)
-        if at is None or at.generation != delivery.generation:
+        if (at := self.current(delivery.partition, delivery.generation)) is None:
             return None
         if at.next_offset <= at.unreadable < delivery.base_offset:
             return None  # Its commit would skip the unreadable records.
@@ -144,8 +170,7 @@ class StreamPositions:
         """A commit has an answer, which does not tell its generation. Whether it is about the
         partition as it is assigned now."""
         generation = self._unanswered[partition].popleft()
-        at = self._assigned.get(partition)
-        return at is not None and at.generation == generation
+        return self.current(partition, generation) is not None
 
     def committed(self, partition: int, position: int) -> Iterator[tuple[HeldRecords, int]]:
         """With what is settled by it, and how many records that are."""
@@ -155,6 +180,8 @@ class StreamPositions:
         at.position = max(at.position, position)
         if at.attempts:
             at.attempts = {key: counts for key, counts in at.attempts.items() if key >= position}
+        if at.skipped:
+            at.skipped = {offset for offset in at.skipped if offset >= position}
         for held in list(at.held):
             yield held, held.commit(at.position)
             if not held.left:

@@ -59,6 +59,21 @@ class MissingTopic(Exception):
         self.refused = refused
 
 
+def check_active(source: Topic | None) -> Topic:
+    """Returns a subscription's topic. Raises RequestRefused unless it may send letters."""
+    if source is None:
+        raise RequestRefused("SUBSCRIPTION_NOT_FOUND", "the queue was deleted")
+    if is_inert(source):
+        text = f"{source.name} is an inert copy; see `quorumq topic activate`"
+        raise RequestRefused("OPERATION_CONFLICT", text)
+    return source
+
+
+def partition_for(target: Topic, origin: DeadLetterOrigin) -> TargetPartition:
+    """A repeat is recognized only by the same partition, so added ones are not used."""
+    return TargetPartition(target.group_ids[origin.partition % target.initial_partitions])
+
+
 @dataclass(eq=False, kw_only=True)
 class LetterSender:
     """Sends the letters of one queue's leader. DeadLetterMover describes `names_of` and `admit`."""
@@ -79,14 +94,10 @@ class LetterSender:
     def active_source(self) -> Topic:
         """Returns the queue's topic. Raises RequestRefused unless it may send letters."""
         topic = self._catalog.topic(self.leader.local.topic)
-        if topic is None:
-            raise RequestRefused("SUBSCRIPTION_NOT_FOUND", "the queue was deleted")
-        if is_inert(topic):
+        if topic is not None and is_inert(topic):
             # An operator removes the exchange of a copy so that its letters never go there.
             self.leader.dead_letters.forget_former_route()
-            text = f"{topic.name} is an inert copy; see `quorumq topic activate`"
-            raise RequestRefused("OPERATION_CONFLICT", text)
-        return topic
+        return check_active(topic)
 
     def send(
         self, source: Topic, batch: list[GivenUp], target: LetterRoute | str, transit: Transit
@@ -125,8 +136,7 @@ class LetterSender:
         subscription = self._catalog.subscription_by_id(origin.subscription_id)
         if subscription is not None:
             self.admit(subscription.name, source.name, target.name)
-        # A repeat is recognized only by the same partition, so added ones are not used.
-        partition = TargetPartition(target.group_ids[origin.partition % target.initial_partitions])
+        partition = partition_for(target, origin)
         queue = subscription.name if subscription else ""
         are_bare = self._check_group_configs(source, queue, target)
         records = topic_records(source.name, origin.partition, queue, batch, are_bare=are_bare)

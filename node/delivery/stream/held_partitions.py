@@ -20,7 +20,9 @@ from node.base.rpc.fan_out import ask_all
 from node.delivery.liveness.heartbeats import HEARTBEAT_S
 from node.delivery.stream.commits import StreamCommits
 from node.delivery.stream.feed import OwnedPartition, StreamFeed
+from node.delivery.stream.known_failures import KnownFailures
 from node.delivery.stream.member import CLOSE_TIMEOUT_S, StreamMember
+from node.delivery.stream.retries import StreamRetries
 from node.store.metadata.topics.subscription_settings import revoke_timeout_ms
 from node.v1 import share_pb2 as own
 from quorumq.v1 import messaging_pb2 as pb
@@ -44,10 +46,13 @@ class _State(Enum):
 class HeldPartitions:
     """The partitions that a consumer holds. Those that it is known to own are also in `feed`."""
 
-    def __init__(self, member: StreamMember, feed: StreamFeed, tasks: TaskGroup) -> None:
+    def __init__(
+        self, member: StreamMember, feed: StreamFeed, retries: StreamRetries, tasks: TaskGroup
+    ) -> None:
         self.assigned: tuple[int, ...] = ()
         self._member = member
         self._feed = feed
+        self._retries = retries
         self._tasks = tasks
         self._states: dict[int, _State] = {}  # by partition
         # What the consumer reports to have received on its previous connection, by partition.
@@ -131,6 +136,7 @@ class HeldPartitions:
             answer.generation,
             answer.stream,
             next_offset=answer.position,
+            failures=KnownFailures(answer.failures),
             position=answer.position,
         )
         previous = self._previous.get(partition)
@@ -141,10 +147,15 @@ class HeldPartitions:
     def _start_delivery(self, owned: OwnedPartition) -> None:
         self._states[owned.partition] = _State.DELIVERING
         assigned = pb.Assigned(
-            partition=owned.partition, generation=owned.generation, position=owned.next_offset
+            partition=owned.partition,
+            generation=owned.generation,
+            position=owned.next_offset,
+            accepts_failures=True,
         )
         self._member.stream.send(assigned=assigned)
         self._feed.add(owned)
+        if owned.failures.letters:
+            self._retries.refresh(owned)
         self._member.invalidate_heartbeat_keys()
 
     # --- reclaiming after a reconnection ---------------------------------------------------------
@@ -198,7 +209,7 @@ class HeldPartitions:
 
     def drop_lost(self, owned: OwnedPartition) -> None:
         """Drops a partition whose leader no longer regards the consumer as its owner."""
-        if self._is_current(owned):
+        if self._feed.owns(owned):
             # The consumer may have been kicked, so the coordinator must assign it again.
             self.assigned = tuple(one for one in self.assigned if one != owned.partition)
             self._drop(owned)
@@ -233,7 +244,7 @@ class HeldPartitions:
         self._member.stream.send(revoking=revoking)
         await self._wait_for_commits(owned, grace_ms / 1000)
         await self._release(owned)
-        if self._is_current(owned):
+        if self._feed.owns(owned):
             self._drop(owned)
 
     async def _wait_for_commits(self, owned: OwnedPartition, grace_s: float) -> None:
@@ -262,10 +273,6 @@ class HeldPartitions:
 
         with suppress(RequestRefused):
             await retry(attempt, Deadline(HOLD_S), on=RequestRefused)
-
-    def _is_current(self, owned: OwnedPartition) -> bool:
-        """Returns False once the partition has been dropped, even if it was acquired again."""
-        return self._feed.owned.get(owned.partition) is owned
 
     def _drop(self, owned: OwnedPartition) -> None:
         del self._states[owned.partition]

@@ -25,6 +25,7 @@ from cachetools import FIFOCache
 from cluster.tasks import TaskGroup
 from node.base.rpc.errors import RequestRefused, ignoring, refused_of
 from node.delivery.liveness.timeouts import ConsumerTimeouts
+from node.delivery.stream.failure_leader import view_of
 from node.delivery.stream.timeouts import Ownership, OwnerTimeouts, TimedGroup
 from node.log.partition_growth.order import GrowthOrder
 from node.partition.commands import AssignPartition, PartitionAssigned
@@ -122,8 +123,12 @@ class PartitionOwners:
             )
             if (assigned := await _assign(local, command)) is None:
                 continue  # The owner has changed meanwhile.
+            failures = view_of(self._router, local, request.subscription_id)
             return own.TakePartitionResponse(
-                generation=assigned.generation, stream=assigned.stream, position=assigned.position
+                generation=assigned.generation,
+                stream=assigned.stream,
+                position=failures.position,  # A cancellation may have moved it since.
+                failures=failures,
             )
 
     def _is_taken(self, local: LocalReplica, request: own.TakePartitionRequest) -> bool:
@@ -177,10 +182,11 @@ class PartitionOwners:
             owner = local.store.machine.positions.owners[request.subscription_id]
             if owner.stream > kept.stream:
                 answer.replaced.append(kept.group_id)
-            else:
-                self._owner_timeouts.record_heartbeat(
-                    local, request.subscription_id, request.silent_ms
-                )
+                continue
+            self._owner_timeouts.record_heartbeat(local, request.subscription_id, request.silent_ms)
+            failures = local.store.machine.failures.of(request.subscription_id)
+            if failures.version > kept.failures_version:
+                answer.changed.append(kept.group_id)
         return answer
 
     # --- operators -------------------------------------------------------------------------------

@@ -15,6 +15,7 @@ from node.delivery.liveness.heartbeats import HEARTBEAT_S, TimeoutKeys
 from node.delivery.stream.feed import OwnedPartition
 from node.delivery.stream.held_partitions import HeldPartitions
 from node.delivery.stream.member import StreamMember
+from node.delivery.stream.retries import StreamRetries
 from node.delivery.stream.timeouts import owner_key
 from node.v1 import share_pb2 as own
 
@@ -25,9 +26,10 @@ class OwnershipRenewal:
     It has two tasks, so that unreachable leaders do not delay the renewals at the others.
     """
 
-    def __init__(self, member: StreamMember, held: HeldPartitions) -> None:
+    def __init__(self, member: StreamMember, held: HeldPartitions, retries: StreamRetries) -> None:
         self._member = member
         self._held = held
+        self._retries = retries
         self._direct_due = asyncio.Event()
         self._relayed_due = asyncio.Event()
 
@@ -45,7 +47,8 @@ class OwnershipRenewal:
             if leadership is None:
                 return None
             node_id, _ = leadership
-            key = owner_key(subscription_id, owned.partition, owned.generation, owned.stream)
+            fences = owned.generation, owned.stream, owned.failures.version
+            key = owner_key(subscription_id, owned.partition, *fences)
             keys.append((node_id, key))
         return keys
 
@@ -104,7 +107,10 @@ class OwnershipRenewal:
         )
         for owned in partitions:
             request.partitions.add(
-                group_id=owned.group_id, generation=owned.generation, stream=owned.stream
+                group_id=owned.group_id,
+                generation=owned.generation,
+                stream=owned.stream,
+                failures_version=owned.failures.version,
             )
         answer = await member.router.ask(
             partitions[0].group_id, member.owners.keep, request, Deadline(HEARTBEAT_S)
@@ -115,3 +121,5 @@ class OwnershipRenewal:
         for owned in partitions:
             if owned.group_id in answer.lost:
                 self._held.drop_lost(owned)
+            elif owned.group_id in answer.changed:
+                self._retries.refresh(owned)

@@ -6,6 +6,7 @@ The session handles the consumer's requests, and owns the tasks of these parts:
     HeldPartitions      acquires those from their leaders, and releases the others
     StreamFeed          sends the records of the owned partitions
     StreamCommits       forwards the consumer's commits to the leaders
+    StreamRetries       reports failed records to the leaders, and times their retries
     OwnershipRenewal    keeps the ownership from expiring
 
 While nothing changes, the node's heartbeats (liveness/heartbeats.py) renew the session, and neither
@@ -24,11 +25,13 @@ from node.delivery.consumer_stream import ConsumerSession, ConsumerStream, Sessi
 from node.delivery.liveness.heartbeats import NodeHeartbeats, SessionLiveness, TimeoutKeys
 from node.delivery.stream.assignment_poller import AssignmentPoller
 from node.delivery.stream.commits import StreamCommits
+from node.delivery.stream.failure_leader import FailureLeader
 from node.delivery.stream.feed import StreamFeed
 from node.delivery.stream.held_partitions import HeldPartitions
 from node.delivery.stream.member import StreamMember
 from node.delivery.stream.owners import PartitionOwners
 from node.delivery.stream.renewal import OwnershipRenewal
+from node.delivery.stream.retries import StreamRetries
 from node.log.read.positions import PositionService
 from node.log.read.service import ReadService
 from node.store.metadata.partition_router import PartitionRouter
@@ -45,6 +48,7 @@ class StreamSession(ConsumerSession):
         stream: ConsumerStream,
         router: PartitionRouter,
         owners: PartitionOwners,
+        failures: FailureLeader,
         reading: ReadService,
         positions: PositionService,
         heartbeats: NodeHeartbeats,
@@ -57,9 +61,15 @@ class StreamSession(ConsumerSession):
         self._member = StreamMember(request, stream, router, owners, self._liveness)
         self._feed = StreamFeed(request, stream, reading)
         self._commits = StreamCommits(stream, self._feed, self._tasks, self._commit_one)
-        self._held = HeldPartitions(self._member, self._feed, self._tasks)
+        self._retries = StreamRetries(self._member, self._feed, failures, self._tasks)
+        self._held = HeldPartitions(self._member, self._feed, self._retries, self._tasks)
         self._poller = AssignmentPoller(self._member, self._held)
-        self._renewal = OwnershipRenewal(self._member, self._held)
+        self._renewal = OwnershipRenewal(self._member, self._held, self._retries)
+
+    def set_paused(self, is_paused: bool) -> None:
+        """Stops or resumes the deliveries and the retries, so that a pause uses no attempts."""
+        self._feed.suspend(is_paused)
+        self._retries.wake()
 
     def _start(self, tasks: TaskGroup, requests: AsyncIterator[pb.ConsumeRequest]) -> None:
         polling = tasks.start(self._poller.run(), name="poll assignment")
@@ -73,6 +83,7 @@ class StreamSession(ConsumerSession):
 
     def _stop(self) -> None:
         self._heartbeats.remove(self._liveness)
+        self._feed.stop()
         super()._stop()
 
     async def _handle_requests(
@@ -84,6 +95,8 @@ class StreamSession(ConsumerSession):
                 match request.WhichOneof("command"):
                     case "commit":
                         await self._commits.add(request.commit)
+                    case "failures":
+                        await self._retries.add(request.failures)
                     case "close":
                         polling.cancel()
                         await self._close()

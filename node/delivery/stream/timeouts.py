@@ -23,8 +23,12 @@ from node.v1.share_pb2 import ShareRequest
 _EXPIRY_RETRY_MS = 1_000
 
 
-def owner_key(subscription_id: str, partition: int, generation: int, stream: int) -> int:
-    return timeout_key("owner", subscription_id, partition, generation, stream)
+def owner_key(
+    subscription_id: str, partition: int, generation: int, stream: int, failures_version: int
+) -> int:
+    """Without failures, the key is the one that nodes of release 0.9.0 compute."""
+    failures = [failures_version] if failures_version else []
+    return timeout_key("owner", subscription_id, partition, generation, stream, *failures)
 
 
 def member_key(
@@ -41,6 +45,7 @@ class Ownership(NamedTuple):
     subscription_id: str
     generation: int
     stream: int
+    failures_version: int
     leader_term: int
 
 
@@ -95,8 +100,8 @@ class OwnerTimeouts:
     def _start(
         self, local: LocalReplica, ownership: Ownership, timeout_ms: int, silent_ms: int = 0
     ) -> ConsumerTimeout:
-        subscription_id, generation, stream, _ = ownership
-        key = owner_key(subscription_id, local.partition, generation, stream)
+        subscription_id, generation, stream, failures_version, _ = ownership
+        key = owner_key(subscription_id, local.partition, generation, stream, failures_version)
         expire = partial(self._expire, local.group_id, ownership, timeout_ms)
         return self._node.start(key, timeout_ms, expire, silent_ms=silent_ms)
 
@@ -118,7 +123,8 @@ def _ownership(local: LocalReplica, subscription_id: str) -> Ownership:
     position = positions.get(subscription_id)
     assert position is not None, f"{subscription_id} has an owner and no position"
     stream = positions.owners[subscription_id].stream
-    return Ownership(subscription_id, position.generation, stream, local.store.leader_term)
+    version = local.store.machine.failures.of(subscription_id).version
+    return Ownership(subscription_id, position.generation, stream, version, local.store.leader_term)
 
 
 class TimedGroup(ConsumerGroup):

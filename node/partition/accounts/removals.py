@@ -231,6 +231,22 @@ def count_stream_move(
         account.history = account.history.added(skipped, position, cause, False, now_ms)
 
 
+def count_skipped(machine: Partition, subscription_id: str, offset: int, cause: Cause) -> None:
+    """Counts a stream's cancelled or dead-lettered record, which its position has just passed. One
+    that has left the partition was counted then."""
+    if machine.accounts.get(subscription_id) is None or machine.live_offset(offset) != offset:
+        return
+    account = _count_commits(machine, subscription_id, offset)
+    if account.counted_below > offset:
+        return
+    account.counted_below = end = offset + 1
+    now_ms = machine.wall_time_ms
+    is_letter = cause is not Cause.CANCELLATION
+    context = machine.queues.context
+    context.count_removed(subscription_id, account, cause, 1, now_ms, is_dead_letter=is_letter)
+    account.history = account.history.added([(offset, end)], end, cause, is_letter, now_ms)
+
+
 def _forget_from(machine: Partition, account: Account, position: int, cancelled: int = 0) -> None:
     """Forgets the removals from a new position on. If some of those records do not return, the
     history is no longer complete."""

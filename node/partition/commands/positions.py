@@ -83,6 +83,14 @@ class PartitionAssigned(Reply):
 
 
 @dataclass(slots=True)
+class ChangeStreamFailures(Command):
+    """Carries a FailuresChange of a stream subscription (node/partition/stream_failures.py)."""
+
+    subscription_id: str
+    data: bytes
+
+
+@dataclass(slots=True)
 class DropPositions(Command):
     """Removes the state of deleted subscriptions of either kind. Unknown ids are ignored."""
 

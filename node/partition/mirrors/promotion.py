@@ -49,6 +49,7 @@ def promote(machine: Partition, command: c.Promote) -> c.Outcome:
         machine.redrives.continue_promoted(None if is_recovered else departing, ids)
         for queue in machine.queues:
             queue.dead_letters.skip_numbers(includes_pending=is_recovered)
+        machine.failures.skip_numbers(includes_pending=is_recovered)
     machine.origins = origins
     origins.imported(machine.machine_version, machine.next_offset)
     machine.fence = SlotMapFence()

@@ -32,7 +32,7 @@ _INDIFFERENT = (
     *(c.Deliver, c.MarkIdle, c.ChangeMqttSession, c.DropPositions, c.ChangeGroupRows),
     *(c.OpenProducer, c.ExpireProducers, c.StageInputs, c.EndTransaction, c.Coordinate),
     *(c.AwaitPlaces, c.NoteDecision, c.Configure, c.SetMachineVersion, c.FenceSlotMap),
-    c.RefuseTransfer,
+    *(c.RefuseTransfer, c.ChangeStreamFailures),
 )
 _REDELIVERED = History(delivery_count=1)
 

@@ -43,6 +43,7 @@ from node.partition.queues.update import (
 
 _CONSUMER_LOST = "the consumer was lost"
 RELEASED = "the consumer released the record"
+PROCESSING_FAILED = "processing failed"
 
 _SETTLED = SettlementOutcome.SETTLED
 _ALREADY_SETTLED = SettlementOutcome.ALREADY_SETTLED
@@ -187,7 +188,7 @@ class UpdateApplier:
                 if lease.history.was_lost:  # The consumer has processed these records and survived.
                     cleared = replace(lease.history, was_lost=False, is_suspect=False)
                     lease = replace(lease, history=cleared)
-                reason = reasons.get(entry, "processing failed") if has_failed else RELEASED
+                reason = reasons.get(entry, PROCESSING_FAILED) if has_failed else RELEASED
                 requeuer.fail(lease, bits, reason, due_at_ms)
             else:
                 requeuer.requeue(lease, bits, due_at_ms)

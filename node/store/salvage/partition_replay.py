@@ -42,7 +42,10 @@ from node.store.storage.record_index import RecordIndex, RecordRow
 
 # These refer to leases or generations by numbers that a lost entry may have used up. Applying them
 # could settle the wrong records; omitting them only causes redeliveries.
-_NEED_EVERY_ENTRY = (c.Deliver, c.ChangeGroup, c.AssignPartition, c.Redrive, c.EndRedrive)
+_NEED_EVERY_ENTRY = (
+    *(c.Deliver, c.ChangeGroup, c.AssignPartition, c.Redrive, c.EndRedrive),
+    c.ChangeStreamFailures,
+)
 # These would remove or pass the wrong records while the offsets are in doubt.
 _NEED_OFFSETS = (
     *(c.Trim, c.Compact, c.EndCompaction, c.ChangeEntries),

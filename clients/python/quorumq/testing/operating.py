@@ -68,20 +68,20 @@ class MemoryOperating:
         if request.waiting_dead_letters:
             message = "the broker in memory does not serve waiting_dead_letters"
             raise BrokerRefusal("FEATURE_NOT_ENABLED", message)
-        queue = self._subscriptions.queue(request)
+        subscription = self._subscriptions.find(request)
         response = pb.CancelRecordsResponse()
         for record in request.records:
-            outcome = queue.cancel(record.partition, record.offset)
+            outcome = subscription.cancel(record.partition, record.offset)
             response.results.add(partition=record.partition, offset=record.offset, outcome=outcome)
         for dedup_id in request.dedup_ids:
-            found = [at for at in queue.partitions if dedup_id in at.dedup_ids]
+            found = [at for at in subscription.partitions if dedup_id in at.dedup_ids]
             for partition in found:
                 offset = partition.dedup_ids[dedup_id]
                 response.results.add(
                     partition=partition.number,
                     offset=offset,
                     dedup_id=dedup_id,
-                    outcome=queue.cancel(partition.number, offset),
+                    outcome=subscription.cancel(partition.number, offset),
                 )
             if not found:
                 not_found = messaging_pb2.SETTLEMENT_OUTCOME_NOT_FOUND

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
+from quorumq.testing.backlog import Failure, QueueRow
 from quorumq.testing.refusing import one_of
 from quorumq.testing.subscription import MemorySession, MemorySubscription
 from quorumq.testing.tables import BrokerRefusal, MemoryClock, MemoryPartition
 from quorumq.v1 import admin_pb2
 from quorumq.v1 import messaging_pb2 as pb
+
+# Stores a dead letter, given its subscription, its partition and offset, its row and the reason.
+GiveUp = Callable[[MemorySubscription, tuple[int, int], QueueRow, pb.DeadLetter], None]
 
 
 @dataclass(slots=True)
@@ -18,7 +22,10 @@ class SharedPartition:
     """`owner`: the session that has the partition. `heir`: the session that should have it.
 
     The owner was sent all below `next_offset`, and has committed all below `done`. `revoked_at`:
-    when it loses the partition at the latest. None = it keeps the partition."""
+    when it loses the partition at the latest. None = it keeps the partition.
+
+    `failing` and `skipped` are about the records from the position on. `retries`: by offset, when
+    the owner may retry a record whose failure it has reported."""
 
     number: int
     position: int
@@ -29,6 +36,9 @@ class SharedPartition:
     next_offset: int = 0
     done: int = 0
     revoked_at: float | None = None
+    failing: dict[int, QueueRow] = field(default_factory=dict)
+    skipped: set[int] = field(default_factory=set)
+    retries: dict[int, float] = field(default_factory=dict)
 
     @property
     def held_records(self) -> int:
@@ -39,6 +49,18 @@ class SharedPartition:
         self.owner, self.revoked_at = session_id, None
         self.generation += 1
         self.next_offset = self.done = self.position
+        self.retries.clear()
+
+    def pass_skipped(self) -> None:
+        while self.position in self.skipped:
+            self.position += 1
+            self.next_offset = max(self.next_offset, self.position)
+        self.done = max(self.done, self.position)
+        self.skipped = {offset for offset in self.skipped if offset >= self.position}
+        self.failing = {at: row for at, row in self.failing.items() if at >= self.position}
+
+    def is_done(self, offset: int) -> bool:
+        return offset < self.position or offset in self.skipped
 
 
 class MemoryStream(MemorySubscription):
@@ -50,8 +72,10 @@ class MemoryStream(MemorySubscription):
         partitions: Sequence[MemoryPartition],
         positions: Sequence[int],
         clock: MemoryClock,
+        give_up: GiveUp,
     ) -> None:
         super().__init__(info, partitions, clock)
+        self._give_up = give_up
         self._shared = [SharedPartition(*place) for place in enumerate(positions)]
 
     # ------------------------------------------------------------------------------------ positions
@@ -70,7 +94,7 @@ class MemoryStream(MemorySubscription):
             return pb.CommitResult(partition=wanted.partition, error=refusal.error)
         if wanted.position >= at.position or not (is_owners and at.owner):  # else it is late
             at.position, at.metadata = wanted.position, wanted.metadata
-        at.done = max(at.done, at.position)
+        at.pass_skipped()
         self._clock.tell()
         return pb.CommitResult(partition=wanted.partition, position=at.position)
 
@@ -95,7 +119,55 @@ class MemoryStream(MemorySubscription):
             end_offset=len(self.partitions[partition].rows),
         )
 
+    # ------------------------------------------------------------------------------------- failures
+
+    def _fail(self, at: SharedPartition, failure: pb.RecordFailure) -> None:
+        """Counts an attempt, and gives the record up or sets the time of its retry."""
+        config, offset, retry = self.info.config, failure.offset, failure.settlement.retry
+        backoff_ms = config.retry_delay_ms << min(failure.failed_attempts - 1, 40)
+        delay_ms = min(backoff_ms, config.retry_delay_ms_max)
+        if retry.HasField("delay_ms"):
+            delay_ms = retry.delay_ms
+        at.retries[offset] = self._clock.now() + delay_ms / 1000
+        if at.is_done(offset):
+            return
+        is_rejected = failure.settlement.HasField("dead_letter")
+        letter = failure.settlement.dead_letter
+        if not is_rejected:
+            letter = pb.DeadLetter(reason=retry.reason or "processing failed")
+        row = at.failing.setdefault(offset, QueueRow())
+        if failure.failed_attempts > len(row.failures):
+            row.failures.append(Failure(self._clock.now_ms(), letter.reason))
+        is_last = 0 < config.failed_attempts_max <= len(row.failures)
+        if config.dead_letter_topic and (is_rejected or is_last):
+            self._give_up(self, (at.number, offset), row, letter)
+            at.skipped.add(offset)
+            at.pass_skipped()
+
+    def _tell_due_verdicts(self, at: SharedPartition) -> None:
+        for offset, due_at in list(at.retries.items()):
+            if at.is_done(offset) or due_at <= self._clock.now():
+                del at.retries[offset]
+                verdict = pb.VERDICT_SKIP if at.is_done(offset) else pb.VERDICT_RETRY
+                self._tell_verdict(at, verdict, offset)
+
+    def _tell_verdict(self, at: SharedPartition, verdict: pb.Verdict, offset: int) -> None:
+        told = pb.Verdicts(partition=at.number, generation=at.generation, verdict=verdict)
+        told.offsets.append(offset)
+        self._tell(at.owner, verdicts=told)
+
     # ------------------------------------------------------------------------------------ operators
+
+    def cancel(self, partition: int, offset: int) -> pb.SettlementOutcome:
+        at = one_of(self._shared, partition)
+        if at.is_done(offset):
+            return pb.SETTLEMENT_OUTCOME_ALREADY_SETTLED
+        if offset >= len(self.partitions[partition].rows):
+            return pb.SETTLEMENT_OUTCOME_NOT_FOUND
+        at.skipped.add(offset)
+        at.pass_skipped()
+        self._clock.tell()
+        return pb.SETTLEMENT_OUTCOME_SETTLED
 
     def move(self, partition: int, offset: int) -> int:
         """Its owner gets the partition again, at the new position."""
@@ -105,6 +177,7 @@ class MemoryStream(MemorySubscription):
             self._tell(at.owner, revoked=revoked)
         passed_records = max(0, offset - at.position)
         at.position, at.metadata = offset, ""
+        at.failing, at.skipped = {}, set()
         at.assign("")
         self._clock.tell()
         return passed_records
@@ -138,6 +211,7 @@ class MemoryStream(MemorySubscription):
         super().expire()
         self._share_out()
         for at in self._shared:
+            self._tell_due_verdicts(at)
             if at.owner != at.heir or at.revoked_at is not None:
                 self._hand_over(at)
 
@@ -178,6 +252,7 @@ class MemoryStream(MemorySubscription):
 
     def _tell_assigned(self, at: SharedPartition) -> None:
         assigned = pb.Assigned(partition=at.number, generation=at.generation, position=at.position)
+        assigned.accepts_failures = True
         self._tell(at.owner, assigned=assigned)
 
     def _tell(self, session_id: str, **event: Any) -> None:
@@ -203,24 +278,44 @@ class MemoryStream(MemorySubscription):
             self._tell_assigned(at)
 
     def _answer(self, request: pb.ConsumeRequest) -> pb.ConsumeResponse | None:
+        if request.HasField("failures"):
+            at = one_of(self._shared, request.failures.partition)
+            is_owned = at.owner and at.generation == request.failures.generation
+            for failure in request.failures.failures if is_owned else ():
+                self._fail(at, failure)
+                if not at.is_done(failure.offset):
+                    self._tell_verdict(at, pb.VERDICT_WAIT, failure.offset)
         if not request.HasField("commit"):
             return None
         return pb.ConsumeResponse(committed=pb.Committed(result=self.commit(request.commit)))
 
     def _next_delivery(self, session: MemorySession) -> pb.Delivery | None:
-        """The partition of which it holds the fewest records comes first."""
+        """The partition of which it holds the fewest records comes first. Those with a failing
+        record do not count toward the window of the others."""
         owned = [at for at in self._shared if at.owner == session.session_id]
-        room = session.window_records - sum(at.held_records for at in owned)
         for at in sorted(owned, key=lambda at: at.held_records):
-            partition = self.partitions[at.number]
-            first = at.next_offset
-            end = min(partition.batch_end(first), first + room)
-            if first < end and at.revoked_at is None:
-                at.next_offset = end
-                delivery = partition.delivery(range(first, end))
-                delivery.generation = at.generation
+            held = sum(other.held_records for other in owned if at.failing or not other.failing)
+            if at.revoked_at is None and (delivery := self._cut(at, session.window_records - held)):
                 return delivery
         return None
+
+    def _cut(self, at: SharedPartition, room: int) -> pb.Delivery | None:
+        """Leaves out the skipped records, and delivers one that has failed alone."""
+        partition = self.partitions[at.number]
+        while at.next_offset in at.skipped:
+            at.next_offset += 1
+        first = at.next_offset
+        ends = [max(offset, first + 1) for offset in (*at.failing, *at.skipped) if offset >= first]
+        end = min(partition.batch_end(first), first + room, *ends)
+        if end <= first:
+            return None
+        at.next_offset = end
+        delivery = partition.delivery(range(first, end))
+        delivery.generation = at.generation
+        if (row := at.failing.get(first)) is not None:
+            counts = delivery.ranges.add(first=first, last=first, failed_attempts=len(row.failures))
+            counts.delivery_count = counts.failed_attempts + 1
+        return delivery
 
     def _let_go(self, session_id: str, _why: str) -> None:
         for at in self._shared:
@@ -228,4 +323,5 @@ class MemoryStream(MemorySubscription):
                 at.assign("")
 
     def _due_times(self) -> list[float]:
-        return [at.revoked_at for at in self._shared if at.revoked_at is not None]
+        retries = [due_at for at in self._shared for due_at in at.retries.values()]
+        return [*retries, *(at.revoked_at for at in self._shared if at.revoked_at is not None)]

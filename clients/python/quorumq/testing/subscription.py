@@ -105,6 +105,10 @@ class MemorySubscription(ABC):
         """Go on there. How many records this passes that were not settled."""
 
     @abstractmethod
+    def cancel(self, partition: int, offset: int) -> pb.SettlementOutcome:
+        """The record is not delivered any more."""
+
+    @abstractmethod
     def describe(self, partition: int) -> admin_pb2.SubscriptionPartition:
         """What is left in the partition."""
 

@@ -18,7 +18,11 @@ from quorumq.v1 import messaging_pb2
 
 # Their defaults, by kind. What is not here is not served.
 _SETTINGS: dict[int, dict[str, int | str]] = {
-    pb.SUBSCRIPTION_KIND_STREAM: {"revoke_timeout_ms": 10_000},
+    pb.SUBSCRIPTION_KIND_STREAM: {
+        "revoke_timeout_ms": 10_000,
+        "retry_delay_ms": 1_000,
+        "retry_delay_ms_max": 60_000,
+    },
     pb.SUBSCRIPTION_KIND_QUEUE: {
         "lease_ms": 0,
         "failed_attempts_max": 0,
@@ -29,6 +33,7 @@ _SETTINGS: dict[int, dict[str, int | str]] = {
         "subject_filter": "",
     },
 }
+_LETTER_SETTINGS = "failed_attempts_max", "dead_letter_topic"  # Both kinds have them.
 _FAILED_ATTEMPTS_MAX = 20  # with a dead-letter topic
 
 
@@ -79,7 +84,7 @@ class MemorySubscriptions:
         starts = [partition.find(request.start) for partition in topic.partitions]
         made: MemorySubscription
         if config.kind == pb.SUBSCRIPTION_KIND_STREAM:
-            made = MemoryStream(info, topic.partitions, starts, self._clock)
+            made = MemoryStream(info, topic.partitions, starts, self._clock, self._dead_letter)
         else:
             made = MemoryQueue(info, topic.partitions, starts, self._clock, self._dead_letter)
         known = self._known.setdefault((info.topic_id, info.name), made).info
@@ -99,7 +104,7 @@ class MemorySubscriptions:
 
     def _dead_letter(
         self,
-        queue: MemoryQueue,
+        queue: MemorySubscription,
         place: tuple[int, int],
         row: QueueRow,
         letter: messaging_pb2.DeadLetter,
@@ -119,11 +124,16 @@ def _with_defaults(wanted: pb.SubscriptionConfig) -> pb.SubscriptionConfig:
     """Raises BrokerRefusal for what would be ignored."""
     settings = _SETTINGS.get(wanted.kind, {})
     for field, value in wanted.ListFields():
-        if value and field.name not in ("kind", *settings):
+        if value and field.name not in ("kind", *settings, *_LETTER_SETTINGS):
             message = f"the broker in memory does not serve {field.name}"
             raise BrokerRefusal("FEATURE_NOT_ENABLED", message)
     config = pb.SubscriptionConfig(**settings)  # type: ignore[arg-type]
     if wanted.dead_letter_topic:
         config.failed_attempts_max = _FAILED_ATTEMPTS_MAX
+    elif wanted.kind == pb.SUBSCRIPTION_KIND_STREAM:
+        if wanted.failed_attempts_max:
+            raise BrokerRefusal("BAD_CONFIG", "failed_attempts_max: needs a dead_letter_topic")
+        has_delay = wanted.HasField("retry_delay_ms")
+        config.retry_delay_ms_max = (wanted if has_delay else config).retry_delay_ms
     config.MergeFrom(wanted)
     return config

@@ -23,7 +23,7 @@ export interface ConsumedRecord extends ReceivedRecord {
   release(): void;
   /** Counts a failure and redelivers the record after `delayMs`, by default with the subscription's backoff. */
   retry(options?: { delayMs?: number; reason?: string }): void;
-  /** Makes the record a dead letter, with additional headers. Streams throw `FEATURE_NOT_ENABLED`. */
+  /** Makes the record a dead letter, with additional headers. A stream without a dead-letter topic retries it. */
   deadLetter(options?: { reason?: string; headers?: HeadersInit }): void;
   /** Removes the record for good, without making it a dead letter. Streams throw `FEATURE_NOT_ENABLED`. */
   discard(): void;

@@ -68,7 +68,7 @@ export class Inputs {
   aborted(action: Action): void {
     this.#end((ledger, record) => {
       if (!(ledger instanceof StreamLedger)) ledger.settle(record, action);
-      else if (action.case === "retry") ledger.rewind(record, RETRY_DELAY_MS, (other) => other.pledgedTo === this);
+      else if (action.case === "retry") ledger.rewind(record, 0, ({ pledgedTo }) => (pledgedTo === this ? action : undefined));
       else ledger.rewind(record, 0);
     });
   }

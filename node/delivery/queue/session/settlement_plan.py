@@ -270,6 +270,16 @@ def _add_to_round(
                 request.returned.extend((lease_id, first, count, *arguments))
 
 
+def check_failure(settlement: pb.Settlement, name: str) -> bytes:
+    """Validates the settlement in a stream consumer's report, and returns the encoded headers for
+    its dead letter. Raises RequestRefused."""
+    action = settlement.WhichOneof("action")
+    if action not in ("retry", "dead_letter") or settlement.dead_letter.discard:
+        raise bad_request(f"{name}.action", "must be retry, or dead_letter without discard")
+    _checked_action(settlement, action, name)
+    return _checked_headers(settlement.dead_letter, name)
+
+
 def _stored_reason(dead_letter: pb.DeadLetter) -> str:
     """Some reasons tell the queue to discard the record. A consumer's text must not do that."""
     reason = dead_letter.reason

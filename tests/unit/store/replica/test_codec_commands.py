@@ -12,6 +12,7 @@ from cluster.raft.messages import Entry, EntryKind
 from node.partition.cleanup.holes import Hole
 from node.partition.commands import (
     Append,
+    ChangeStreamFailures,
     Command,
     CommitPositions,
     Configure,
@@ -64,6 +65,7 @@ COMMANDS: st.SearchStrategy[Command] = st.one_of(
         created_min_ms=NUMBERS,
         created_max_ms=NUMBERS,
     ),
+    st.builds(ChangeStreamFailures, STAMPS, st.text(), st.binary()),
     st.builds(OpenProducer, STAMPS, NUMBERS, SMALL),
     st.builds(RefuseTransfer, STAMPS, st.text(), SMALL, st.text(), NUMBERS),
     st.builds(

@@ -115,9 +115,8 @@ public final class LeasedRecord extends StoredRecord {
   }
 
   /**
-   * Makes the record a dead letter, with up to 100 more headers of 32,000 bytes in all.
-   *
-   * @throws FeatureNotEnabledException in a stream subscription
+   * Makes the record a dead letter, with up to 100 more headers of 32,000 bytes in all. A stream
+   * subscription without a dead-letter topic retries it instead.
    */
   public void deadLetter(String reason, RecordHeader... headers) {
     DeadLetter.Builder letter = DeadLetter.newBuilder();
@@ -134,13 +133,14 @@ public final class LeasedRecord extends StoredRecord {
    * @throws FeatureNotEnabledException in a stream subscription
    */
   public void discard() {
+    if (leaseId == 0) {
+      throw Errors.rejected(
+          "FEATURE_NOT_ENABLED", "a stream subscription cannot discard a record: acknowledge it");
+    }
     giveUp(DeadLetter.newBuilder().setDiscard(true));
   }
 
   private void giveUp(DeadLetter.Builder letter) {
-    if (leaseId == 0) {
-      throw Errors.rejected("FEATURE_NOT_ENABLED", "a stream subscription has no dead letters");
-    }
     ledger.settle(this, Settlement.newBuilder().setDeadLetter(letter).build());
   }
 

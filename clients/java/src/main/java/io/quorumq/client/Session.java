@@ -311,6 +311,7 @@ final class Session implements Call.Listener<ConsumeResponse>, Ledger.Origin {
       case DELIVERY -> deliver(response.getDelivery(), now);
       case SETTLED -> queue.answered(response.getSettled(), now);
       case COMMITTED -> stream.committed(response.getCommitted().getResult(), now);
+      case VERDICTS -> stream.verdicts(response.getVerdicts());
       case ASSIGNED -> stream.assigned(response.getAssigned());
       case REVOKING -> stream.hurry();
       case REVOKED -> stream.revoked(response.getRevoked().getPartition());

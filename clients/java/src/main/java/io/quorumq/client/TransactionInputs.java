@@ -108,14 +108,14 @@ final class TransactionInputs {
       StreamLedger stream, LeasedRecord earlier, long left) {
     if (earlier.state == LeasedRecord.State.BUFFERED) {
       // It was retried, and this worker may be the only one that could process it.
-      stream.rewind(earlier, 0, record -> false);
+      stream.rewind(earlier, 0, record -> null);
       return CompletableFuture.completedFuture(null);
     }
     if (left > 0) {
       return stream.inbox.nextChange().completeOnTimeout(null, left, TimeUnit.NANOSECONDS);
     }
     if (earlier.pledgedTo == null) { // The program may have dropped it.
-      stream.rewind(earlier, PAUSE, record -> false);
+      stream.rewind(earlier, PAUSE, record -> null);
     }
     throw Errors.rejected(
         "TRANSACTION_TIMED_OUT", "the earlier " + earlier + " was not acknowledged in time");
@@ -168,7 +168,7 @@ final class TransactionInputs {
     end((ledger, record) -> {
       if (ledger instanceof StreamLedger stream) {
         boolean failed = action.hasRetry();
-        stream.rewind(record, failed ? PAUSE : 0, other -> failed && other.pledgedTo == this);
+        stream.rewind(record, 0, other -> failed && other.pledgedTo == this ? action : null);
       } else {
         record.pledgedTo = null;
         ledger.settle(record, action);
