@@ -47,7 +47,7 @@ from node.store.metadata.read_only import read_only_state
 from node.store.metadata.remnants import Deletion, DeletionPlan, sparing_letters
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics.model import IdleMark, Subscription, SubscriptionKind, Topic
-from node.store.metadata.topics.subscription_settings import idle_expiry_ms
+from node.store.metadata.topics.subscription_settings import idle_expiry_ms, queue_settings
 from node.store.replica.local import LocalReplica
 from node.v1 import consume_pb2 as pb
 
@@ -413,6 +413,8 @@ class SubscriptionUseProbe:
     def _digest(self, topic: Topic, row: Subscription, uses: Sequence[pb.SubscriptionUse]) -> bytes:
         catalog = self._router.catalog
         if any(use.is_used for use in uses) or active_group(catalog, topic, row):
+            return IN_USE
+        if queue_settings(row.settings).is_paused(self._router.wall_ms()):
             return IN_USE
         # The members of a consumer group leave no trace in the partitions unless they commit.
         traces = empty_generation(catalog, topic, row), [list(use.marks) for use in uses]

@@ -48,6 +48,7 @@ from node.delivery.session_opening import hold_ms, new_session_id, session_reque
 from node.delivery.stream.failure_leader import FailureLeader
 from node.delivery.stream.letters import StreamLetters
 from node.delivery.stream.owners import PartitionOwners
+from node.delivery.stream.pause import StreamPause
 from node.delivery.stream.session import StreamSession
 from node.delivery.subscriptions.browsing import browse
 from node.log.events.service import EventLog
@@ -185,7 +186,8 @@ class ConsumeService:
                     self.positions,
                     self._heartbeats,
                 )
-                with listed(request, None):
+                pause = StreamPause(self.pauses, subscription.subscription_id, member.set_paused)
+                with listed(request, None), pause:
                     await member.run(requests)
             else:
                 with self._pools.join(

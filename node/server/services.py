@@ -430,6 +430,7 @@ class Services:
             offsets=self._offsets,
             find_queue=self._consuming.dispatchers.queue_leader,
             owners=self._consuming.owners,
+            stream_failures=self._consuming.stream_failures,
             stream_groups=self._stream_groups,
             pauses=self._consuming.pauses,
             disk=self._disk,

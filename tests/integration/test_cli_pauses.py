@@ -61,6 +61,24 @@ async def test_a_pattern_asks_before_a_loss_and_skips_streams(single_node, clien
     assert [(await controls(client, name))[0] for name in names] == [True, True, False]
 
 
+async def test_a_pattern_pauses_stream_subscriptions_but_limits_only_queues(
+    single_node, client, topic
+):
+    await client.admin.create_topic(topic)
+    for kind in "queue", "stream":
+        await client.admin.create_subscription(topic, f"a-{kind}", kind=kind)
+
+    async def controls_after(*command):
+        ended = await quorumq(single_node, "subscription", *command, topic, "--pattern", "^a-")
+        assert ended.code == failures.OK, ended
+        listed = await client.admin.list_subscriptions(topic)
+        return [(one.controls.paused, one.controls.rate_limit) for one in listed]
+
+    assert await controls_after("pause") == [(True, 0), (True, 0)]
+    assert await controls_after("resume", "--rate", "5/s") == [(False, 5), (False, 0)]
+    assert await controls_after("throttle", "--rate", "7/s") == [(False, 7), (False, 0)]
+
+
 async def test_resume_names_the_policy_that_still_pauses(single_node, client, topic):
     await client.routing.declare_queue(topic)
     options = "--pattern", f"^{topic}$", "--paused", "--rate", "5/10s"

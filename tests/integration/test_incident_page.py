@@ -15,6 +15,7 @@ from tests.real_nodes import cluster_fixture
 pytestmark = pytest.mark.longer
 
 PAGE = Path(__file__).parents[2] / "docs/operate/incidents.md"
+FOR_QUEUES, FOR_STREAMS = PAGE.read_text().split("## A stream with a failing record")
 CUSTOMERS = [1] * 15 + [8, 9, 7]  # by offset
 FIXED = {"customer": {"id": 7}, "is_fixed": True}
 
@@ -62,8 +63,12 @@ async def drained(client, queue, count):
     return bodies
 
 
+def commands_in(text):
+    return [line.strip() for line in text.splitlines() if line.startswith("    ")]
+
+
 async def test_the_commands_of_the_page_lose_and_repeat_nothing(cluster, tmp_path):
-    lines = [line.strip() for line in PAGE.read_text().splitlines() if line.startswith("    ")]
+    lines = commands_in(FOR_QUEUES)
     async with asyncio.timeout(3 * WITHIN_S), await connect(cluster.servers) as client:
         await prepare(client)
         shown = {line: await run(cluster, line, tmp_path) for line in lines}
@@ -71,3 +76,21 @@ async def test_the_commands_of_the_page_lose_and_repeat_nothing(cluster, tmp_pat
         assert "17" in shown["quorumq record browse orders --filter 'body.customer.id == 7'"]
         assert await drained(client, "orders", 16) == [order(1)] * 14 + [FIXED] * 2
         assert await drained(client, "held-orders", 1) == [order(8)]
+
+
+async def test_the_commands_for_a_stream_name_and_skip_its_failing_record(cluster, tmp_path):
+    async with asyncio.timeout(3 * WITHIN_S), await connect(cluster.servers) as client:
+        await client.admin.create_topic("payments")
+        await client.admin.create_subscription("payments", "ledger", kind="stream")
+        for number in range(19):
+            await client.send("payments", b"%d" % number)
+        async with client.consumer("payments", "ledger") as consumer:
+            for record in [await anext(consumer) for _ in range(19)]:
+                record.retry(reason="no cents") if record.offset == 17 else record.ack()
+            (await anext(consumer)).retry(reason="no cents")
+            shown = {line: await run(cluster, line, tmp_path) for line in commands_in(FOR_STREAMS)}
+            for command in "subscription describe payments ledger", "trace payments 0:17":
+                assert "no cents" in shown[f"quorumq {command}"]
+                assert "record cancel default/payments ledger 0:17" in shown[f"quorumq {command}"]
+        (partition,) = (await client.admin.describe_subscription("payments", "ledger")).partitions
+        assert partition.ack_floor == 19

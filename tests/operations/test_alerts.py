@@ -192,6 +192,9 @@ CASES = {
     ),
     "QuorumqNobodyConsumes": problem("no_consumers", 10, 1500, "1.5k", SUBSCRIPTION),
     "QuorumqConsumersBehind": problem("consumers_behind", 5, 1860, "31m 0s", SUBSCRIPTION),
+    "QuorumqStreamBlocked": problem(
+        "stream_blocked", 5, 64, "64", {**SUBSCRIPTION, "record": "0:17"}
+    ),
     "QuorumqTransactionStalls": problem("transaction_stalls", 1, 180, "3m 0s", TOPIC),
     "QuorumqConsumersFail": AlertCase(
         16,

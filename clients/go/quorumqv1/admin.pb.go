@@ -815,6 +815,7 @@ const (
 	WaitReason_WAIT_REASON_GROUP_BUSY                    WaitReason = 17
 	WaitReason_WAIT_REASON_PAUSED                        WaitReason = 18
 	WaitReason_WAIT_REASON_RATE_LIMITED                  WaitReason = 19
+	WaitReason_WAIT_REASON_BEHIND_FAILING_RECORD         WaitReason = 20
 )
 
 // Enum value maps for WaitReason.
@@ -840,6 +841,7 @@ var (
 		17: "WAIT_REASON_GROUP_BUSY",
 		18: "WAIT_REASON_PAUSED",
 		19: "WAIT_REASON_RATE_LIMITED",
+		20: "WAIT_REASON_BEHIND_FAILING_RECORD",
 	}
 	WaitReason_value = map[string]int32{
 		"WAIT_REASON_UNSPECIFIED":                   0,
@@ -862,6 +864,7 @@ var (
 		"WAIT_REASON_GROUP_BUSY":                    17,
 		"WAIT_REASON_PAUSED":                        18,
 		"WAIT_REASON_RATE_LIMITED":                  19,
+		"WAIT_REASON_BEHIND_FAILING_RECORD":         20,
 	}
 )
 
@@ -3063,6 +3066,7 @@ type SubscriptionPartition struct {
 	BlockingTransaction        *PartitionTransaction  `protobuf:"bytes,15,opt,name=blocking_transaction,json=blockingTransaction,proto3,oneof" json:"blocking_transaction,omitempty"`
 	Account                    *MessageAccount        `protobuf:"bytes,16,opt,name=account,proto3,oneof" json:"account,omitempty"`
 	HasNoOffset                bool                   `protobuf:"varint,17,opt,name=has_no_offset,json=hasNoOffset,proto3" json:"has_no_offset,omitempty"`
+	BlockingRecord             *BlockingRecord        `protobuf:"bytes,18,opt,name=blocking_record,json=blockingRecord,proto3,oneof" json:"blocking_record,omitempty"`
 	unknownFields              protoimpl.UnknownFields
 	sizeCache                  protoimpl.SizeCache
 }
@@ -3216,6 +3220,113 @@ func (x *SubscriptionPartition) GetHasNoOffset() bool {
 	return false
 }
 
+func (x *SubscriptionPartition) GetBlockingRecord() *BlockingRecord {
+	if x != nil {
+		return x.BlockingRecord
+	}
+	return nil
+}
+
+type BlockingRecord struct {
+	state                protoimpl.MessageState `protogen:"open.v1"`
+	Partition            uint32                 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
+	Offset               uint64                 `protobuf:"varint,2,opt,name=offset,proto3" json:"offset,omitempty"`
+	FailedAttempts       uint32                 `protobuf:"varint,3,opt,name=failed_attempts,json=failedAttempts,proto3" json:"failed_attempts,omitempty"`
+	FirstFailedAtMs      int64                  `protobuf:"varint,4,opt,name=first_failed_at_ms,json=firstFailedAtMs,proto3" json:"first_failed_at_ms,omitempty"`
+	LastFailedAtMs       int64                  `protobuf:"varint,5,opt,name=last_failed_at_ms,json=lastFailedAtMs,proto3" json:"last_failed_at_ms,omitempty"`
+	Reason               string                 `protobuf:"bytes,6,opt,name=reason,proto3" json:"reason,omitempty"`
+	IsGivenUp            bool                   `protobuf:"varint,7,opt,name=is_given_up,json=isGivenUp,proto3" json:"is_given_up,omitempty"`
+	DeadLetterWaitReason string                 `protobuf:"bytes,8,opt,name=dead_letter_wait_reason,json=deadLetterWaitReason,proto3" json:"dead_letter_wait_reason,omitempty"`
+	unknownFields        protoimpl.UnknownFields
+	sizeCache            protoimpl.SizeCache
+}
+
+func (x *BlockingRecord) Reset() {
+	*x = BlockingRecord{}
+	mi := &file_quorumq_v1_admin_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BlockingRecord) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BlockingRecord) ProtoMessage() {}
+
+func (x *BlockingRecord) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_admin_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BlockingRecord.ProtoReflect.Descriptor instead.
+func (*BlockingRecord) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *BlockingRecord) GetPartition() uint32 {
+	if x != nil {
+		return x.Partition
+	}
+	return 0
+}
+
+func (x *BlockingRecord) GetOffset() uint64 {
+	if x != nil {
+		return x.Offset
+	}
+	return 0
+}
+
+func (x *BlockingRecord) GetFailedAttempts() uint32 {
+	if x != nil {
+		return x.FailedAttempts
+	}
+	return 0
+}
+
+func (x *BlockingRecord) GetFirstFailedAtMs() int64 {
+	if x != nil {
+		return x.FirstFailedAtMs
+	}
+	return 0
+}
+
+func (x *BlockingRecord) GetLastFailedAtMs() int64 {
+	if x != nil {
+		return x.LastFailedAtMs
+	}
+	return 0
+}
+
+func (x *BlockingRecord) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *BlockingRecord) GetIsGivenUp() bool {
+	if x != nil {
+		return x.IsGivenUp
+	}
+	return false
+}
+
+func (x *BlockingRecord) GetDeadLetterWaitReason() string {
+	if x != nil {
+		return x.DeadLetterWaitReason
+	}
+	return ""
+}
+
 type DescribeSubscriptionResponse struct {
 	state         protoimpl.MessageState   `protogen:"open.v1"`
 	Subscription  *SubscriptionInfo        `protobuf:"bytes,1,opt,name=subscription,proto3" json:"subscription,omitempty"`
@@ -3227,7 +3338,7 @@ type DescribeSubscriptionResponse struct {
 
 func (x *DescribeSubscriptionResponse) Reset() {
 	*x = DescribeSubscriptionResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[25]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3239,7 +3350,7 @@ func (x *DescribeSubscriptionResponse) String() string {
 func (*DescribeSubscriptionResponse) ProtoMessage() {}
 
 func (x *DescribeSubscriptionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[25]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3252,7 +3363,7 @@ func (x *DescribeSubscriptionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeSubscriptionResponse.ProtoReflect.Descriptor instead.
 func (*DescribeSubscriptionResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{25}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *DescribeSubscriptionResponse) GetSubscription() *SubscriptionInfo {
@@ -3289,7 +3400,7 @@ type ListSubscriptionsRequest struct {
 
 func (x *ListSubscriptionsRequest) Reset() {
 	*x = ListSubscriptionsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[26]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3301,7 +3412,7 @@ func (x *ListSubscriptionsRequest) String() string {
 func (*ListSubscriptionsRequest) ProtoMessage() {}
 
 func (x *ListSubscriptionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[26]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3314,7 +3425,7 @@ func (x *ListSubscriptionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSubscriptionsRequest.ProtoReflect.Descriptor instead.
 func (*ListSubscriptionsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{26}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ListSubscriptionsRequest) GetTopic() string {
@@ -3362,7 +3473,7 @@ type ListSubscriptionsResponse struct {
 
 func (x *ListSubscriptionsResponse) Reset() {
 	*x = ListSubscriptionsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[27]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3374,7 +3485,7 @@ func (x *ListSubscriptionsResponse) String() string {
 func (*ListSubscriptionsResponse) ProtoMessage() {}
 
 func (x *ListSubscriptionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[27]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3387,7 +3498,7 @@ func (x *ListSubscriptionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSubscriptionsResponse.ProtoReflect.Descriptor instead.
 func (*ListSubscriptionsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{27}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ListSubscriptionsResponse) GetSubscriptions() []*SubscriptionInfo {
@@ -3423,7 +3534,7 @@ type ConsumerGroupInfo struct {
 
 func (x *ConsumerGroupInfo) Reset() {
 	*x = ConsumerGroupInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[28]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3435,7 +3546,7 @@ func (x *ConsumerGroupInfo) String() string {
 func (*ConsumerGroupInfo) ProtoMessage() {}
 
 func (x *ConsumerGroupInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[28]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3448,7 +3559,7 @@ func (x *ConsumerGroupInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumerGroupInfo.ProtoReflect.Descriptor instead.
 func (*ConsumerGroupInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{28}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ConsumerGroupInfo) GetName() string {
@@ -3541,7 +3652,7 @@ type ConsumerGroupMember struct {
 
 func (x *ConsumerGroupMember) Reset() {
 	*x = ConsumerGroupMember{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[29]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3553,7 +3664,7 @@ func (x *ConsumerGroupMember) String() string {
 func (*ConsumerGroupMember) ProtoMessage() {}
 
 func (x *ConsumerGroupMember) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[29]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3566,7 +3677,7 @@ func (x *ConsumerGroupMember) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumerGroupMember.ProtoReflect.Descriptor instead.
 func (*ConsumerGroupMember) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ConsumerGroupMember) GetMemberId() string {
@@ -3614,7 +3725,7 @@ type ConsumerGroupAssignment struct {
 
 func (x *ConsumerGroupAssignment) Reset() {
 	*x = ConsumerGroupAssignment{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[30]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3626,7 +3737,7 @@ func (x *ConsumerGroupAssignment) String() string {
 func (*ConsumerGroupAssignment) ProtoMessage() {}
 
 func (x *ConsumerGroupAssignment) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[30]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3639,7 +3750,7 @@ func (x *ConsumerGroupAssignment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumerGroupAssignment.ProtoReflect.Descriptor instead.
 func (*ConsumerGroupAssignment) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ConsumerGroupAssignment) GetTopic() string {
@@ -3667,7 +3778,7 @@ type ConsumerGroupTopic struct {
 
 func (x *ConsumerGroupTopic) Reset() {
 	*x = ConsumerGroupTopic{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[31]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3679,7 +3790,7 @@ func (x *ConsumerGroupTopic) String() string {
 func (*ConsumerGroupTopic) ProtoMessage() {}
 
 func (x *ConsumerGroupTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[31]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3692,7 +3803,7 @@ func (x *ConsumerGroupTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumerGroupTopic.ProtoReflect.Descriptor instead.
 func (*ConsumerGroupTopic) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ConsumerGroupTopic) GetTopic() string {
@@ -3728,7 +3839,7 @@ type ListConsumerGroupsRequest struct {
 
 func (x *ListConsumerGroupsRequest) Reset() {
 	*x = ListConsumerGroupsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[32]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3740,7 +3851,7 @@ func (x *ListConsumerGroupsRequest) String() string {
 func (*ListConsumerGroupsRequest) ProtoMessage() {}
 
 func (x *ListConsumerGroupsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[32]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3753,7 +3864,7 @@ func (x *ListConsumerGroupsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListConsumerGroupsRequest.ProtoReflect.Descriptor instead.
 func (*ListConsumerGroupsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ListConsumerGroupsRequest) GetNameContains() string {
@@ -3794,7 +3905,7 @@ type ListConsumerGroupsResponse struct {
 
 func (x *ListConsumerGroupsResponse) Reset() {
 	*x = ListConsumerGroupsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[33]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3806,7 +3917,7 @@ func (x *ListConsumerGroupsResponse) String() string {
 func (*ListConsumerGroupsResponse) ProtoMessage() {}
 
 func (x *ListConsumerGroupsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[33]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3819,7 +3930,7 @@ func (x *ListConsumerGroupsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListConsumerGroupsResponse.ProtoReflect.Descriptor instead.
 func (*ListConsumerGroupsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ListConsumerGroupsResponse) GetGroups() []*ConsumerGroupInfo {
@@ -3846,7 +3957,7 @@ type DeleteConsumerGroupRequest struct {
 
 func (x *DeleteConsumerGroupRequest) Reset() {
 	*x = DeleteConsumerGroupRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[34]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3858,7 +3969,7 @@ func (x *DeleteConsumerGroupRequest) String() string {
 func (*DeleteConsumerGroupRequest) ProtoMessage() {}
 
 func (x *DeleteConsumerGroupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[34]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3871,7 +3982,7 @@ func (x *DeleteConsumerGroupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteConsumerGroupRequest.ProtoReflect.Descriptor instead.
 func (*DeleteConsumerGroupRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *DeleteConsumerGroupRequest) GetName() string {
@@ -3896,7 +4007,7 @@ type DeleteConsumerGroupResponse struct {
 
 func (x *DeleteConsumerGroupResponse) Reset() {
 	*x = DeleteConsumerGroupResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[35]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3908,7 +4019,7 @@ func (x *DeleteConsumerGroupResponse) String() string {
 func (*DeleteConsumerGroupResponse) ProtoMessage() {}
 
 func (x *DeleteConsumerGroupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[35]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3921,7 +4032,7 @@ func (x *DeleteConsumerGroupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteConsumerGroupResponse.ProtoReflect.Descriptor instead.
 func (*DeleteConsumerGroupResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 type DescribeConsumerGroupRequest struct {
@@ -3933,7 +4044,7 @@ type DescribeConsumerGroupRequest struct {
 
 func (x *DescribeConsumerGroupRequest) Reset() {
 	*x = DescribeConsumerGroupRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[36]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3945,7 +4056,7 @@ func (x *DescribeConsumerGroupRequest) String() string {
 func (*DescribeConsumerGroupRequest) ProtoMessage() {}
 
 func (x *DescribeConsumerGroupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[36]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3958,7 +4069,7 @@ func (x *DescribeConsumerGroupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeConsumerGroupRequest.ProtoReflect.Descriptor instead.
 func (*DescribeConsumerGroupRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *DescribeConsumerGroupRequest) GetName() string {
@@ -3979,7 +4090,7 @@ type DescribeConsumerGroupResponse struct {
 
 func (x *DescribeConsumerGroupResponse) Reset() {
 	*x = DescribeConsumerGroupResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[37]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3991,7 +4102,7 @@ func (x *DescribeConsumerGroupResponse) String() string {
 func (*DescribeConsumerGroupResponse) ProtoMessage() {}
 
 func (x *DescribeConsumerGroupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[37]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4004,7 +4115,7 @@ func (x *DescribeConsumerGroupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeConsumerGroupResponse.ProtoReflect.Descriptor instead.
 func (*DescribeConsumerGroupResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *DescribeConsumerGroupResponse) GetGroup() *ConsumerGroupInfo {
@@ -4041,7 +4152,7 @@ type GetMetadataRequest struct {
 
 func (x *GetMetadataRequest) Reset() {
 	*x = GetMetadataRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[38]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4053,7 +4164,7 @@ func (x *GetMetadataRequest) String() string {
 func (*GetMetadataRequest) ProtoMessage() {}
 
 func (x *GetMetadataRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[38]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4066,7 +4177,7 @@ func (x *GetMetadataRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetMetadataRequest.ProtoReflect.Descriptor instead.
 func (*GetMetadataRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *GetMetadataRequest) GetTopics() []string {
@@ -4115,7 +4226,7 @@ type NodeEndpoint struct {
 
 func (x *NodeEndpoint) Reset() {
 	*x = NodeEndpoint{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[39]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4127,7 +4238,7 @@ func (x *NodeEndpoint) String() string {
 func (*NodeEndpoint) ProtoMessage() {}
 
 func (x *NodeEndpoint) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[39]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4140,7 +4251,7 @@ func (x *NodeEndpoint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeEndpoint.ProtoReflect.Descriptor instead.
 func (*NodeEndpoint) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *NodeEndpoint) GetNodeId() uint64 {
@@ -4175,7 +4286,7 @@ type PartitionMetadata struct {
 
 func (x *PartitionMetadata) Reset() {
 	*x = PartitionMetadata{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[40]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4187,7 +4298,7 @@ func (x *PartitionMetadata) String() string {
 func (*PartitionMetadata) ProtoMessage() {}
 
 func (x *PartitionMetadata) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[40]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4200,7 +4311,7 @@ func (x *PartitionMetadata) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionMetadata.ProtoReflect.Descriptor instead.
 func (*PartitionMetadata) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *PartitionMetadata) GetPartition() uint32 {
@@ -4245,7 +4356,7 @@ type TopicMetadata struct {
 
 func (x *TopicMetadata) Reset() {
 	*x = TopicMetadata{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[41]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4257,7 +4368,7 @@ func (x *TopicMetadata) String() string {
 func (*TopicMetadata) ProtoMessage() {}
 
 func (x *TopicMetadata) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[41]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4270,7 +4381,7 @@ func (x *TopicMetadata) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicMetadata.ProtoReflect.Descriptor instead.
 func (*TopicMetadata) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *TopicMetadata) GetName() string {
@@ -4376,7 +4487,7 @@ type GetMetadataResponse struct {
 
 func (x *GetMetadataResponse) Reset() {
 	*x = GetMetadataResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[42]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4388,7 +4499,7 @@ func (x *GetMetadataResponse) String() string {
 func (*GetMetadataResponse) ProtoMessage() {}
 
 func (x *GetMetadataResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[42]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4401,7 +4512,7 @@ func (x *GetMetadataResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetMetadataResponse.ProtoReflect.Descriptor instead.
 func (*GetMetadataResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *GetMetadataResponse) GetClusterId() string {
@@ -4443,7 +4554,7 @@ type OffsetQuery struct {
 
 func (x *OffsetQuery) Reset() {
 	*x = OffsetQuery{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[43]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4455,7 +4566,7 @@ func (x *OffsetQuery) String() string {
 func (*OffsetQuery) ProtoMessage() {}
 
 func (x *OffsetQuery) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[43]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4468,7 +4579,7 @@ func (x *OffsetQuery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OffsetQuery.ProtoReflect.Descriptor instead.
 func (*OffsetQuery) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *OffsetQuery) GetPartition() uint32 {
@@ -4504,7 +4615,7 @@ type ListOffsetsRequest struct {
 
 func (x *ListOffsetsRequest) Reset() {
 	*x = ListOffsetsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[44]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4516,7 +4627,7 @@ func (x *ListOffsetsRequest) String() string {
 func (*ListOffsetsRequest) ProtoMessage() {}
 
 func (x *ListOffsetsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[44]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4529,7 +4640,7 @@ func (x *ListOffsetsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOffsetsRequest.ProtoReflect.Descriptor instead.
 func (*ListOffsetsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ListOffsetsRequest) GetTopic() string {
@@ -4574,7 +4685,7 @@ type OffsetResult struct {
 
 func (x *OffsetResult) Reset() {
 	*x = OffsetResult{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[45]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4586,7 +4697,7 @@ func (x *OffsetResult) String() string {
 func (*OffsetResult) ProtoMessage() {}
 
 func (x *OffsetResult) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[45]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4599,7 +4710,7 @@ func (x *OffsetResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OffsetResult.ProtoReflect.Descriptor instead.
 func (*OffsetResult) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *OffsetResult) GetPartition() uint32 {
@@ -4653,7 +4764,7 @@ type ListOffsetsResponse struct {
 
 func (x *ListOffsetsResponse) Reset() {
 	*x = ListOffsetsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[46]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4665,7 +4776,7 @@ func (x *ListOffsetsResponse) String() string {
 func (*ListOffsetsResponse) ProtoMessage() {}
 
 func (x *ListOffsetsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[46]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4678,7 +4789,7 @@ func (x *ListOffsetsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOffsetsResponse.ProtoReflect.Descriptor instead.
 func (*ListOffsetsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ListOffsetsResponse) GetResults() []*OffsetResult {
@@ -4701,7 +4812,7 @@ type GetRecordRequest struct {
 
 func (x *GetRecordRequest) Reset() {
 	*x = GetRecordRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[47]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4713,7 +4824,7 @@ func (x *GetRecordRequest) String() string {
 func (*GetRecordRequest) ProtoMessage() {}
 
 func (x *GetRecordRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[47]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4726,7 +4837,7 @@ func (x *GetRecordRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRecordRequest.ProtoReflect.Descriptor instead.
 func (*GetRecordRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *GetRecordRequest) GetTopic() string {
@@ -4779,7 +4890,7 @@ type GetRecordResponse struct {
 
 func (x *GetRecordResponse) Reset() {
 	*x = GetRecordResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[48]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4791,7 +4902,7 @@ func (x *GetRecordResponse) String() string {
 func (*GetRecordResponse) ProtoMessage() {}
 
 func (x *GetRecordResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[48]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4804,7 +4915,7 @@ func (x *GetRecordResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRecordResponse.ProtoReflect.Descriptor instead.
 func (*GetRecordResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *GetRecordResponse) GetTopicId() string {
@@ -4866,7 +4977,7 @@ type PartitionOffset struct {
 
 func (x *PartitionOffset) Reset() {
 	*x = PartitionOffset{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[49]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4878,7 +4989,7 @@ func (x *PartitionOffset) String() string {
 func (*PartitionOffset) ProtoMessage() {}
 
 func (x *PartitionOffset) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[49]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4891,7 +5002,7 @@ func (x *PartitionOffset) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionOffset.ProtoReflect.Descriptor instead.
 func (*PartitionOffset) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *PartitionOffset) GetPartition() uint32 {
@@ -4919,7 +5030,7 @@ type DeleteRecordsRequest struct {
 
 func (x *DeleteRecordsRequest) Reset() {
 	*x = DeleteRecordsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[50]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4931,7 +5042,7 @@ func (x *DeleteRecordsRequest) String() string {
 func (*DeleteRecordsRequest) ProtoMessage() {}
 
 func (x *DeleteRecordsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[50]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4944,7 +5055,7 @@ func (x *DeleteRecordsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRecordsRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRecordsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *DeleteRecordsRequest) GetTopic() string {
@@ -4979,7 +5090,7 @@ type DeleteRecordsResponse struct {
 
 func (x *DeleteRecordsResponse) Reset() {
 	*x = DeleteRecordsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[51]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4991,7 +5102,7 @@ func (x *DeleteRecordsResponse) String() string {
 func (*DeleteRecordsResponse) ProtoMessage() {}
 
 func (x *DeleteRecordsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[51]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5004,7 +5115,7 @@ func (x *DeleteRecordsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRecordsResponse.ProtoReflect.Descriptor instead.
 func (*DeleteRecordsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *DeleteRecordsResponse) GetEarliest() []*PartitionOffset {
@@ -5040,7 +5151,7 @@ type ListProducersRequest struct {
 
 func (x *ListProducersRequest) Reset() {
 	*x = ListProducersRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[52]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5052,7 +5163,7 @@ func (x *ListProducersRequest) String() string {
 func (*ListProducersRequest) ProtoMessage() {}
 
 func (x *ListProducersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[52]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5065,7 +5176,7 @@ func (x *ListProducersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListProducersRequest.ProtoReflect.Descriptor instead.
 func (*ListProducersRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ListProducersRequest) GetTopic() string {
@@ -5113,7 +5224,7 @@ type ProducerInfo struct {
 
 func (x *ProducerInfo) Reset() {
 	*x = ProducerInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[53]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5125,7 +5236,7 @@ func (x *ProducerInfo) String() string {
 func (*ProducerInfo) ProtoMessage() {}
 
 func (x *ProducerInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[53]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5138,7 +5249,7 @@ func (x *ProducerInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProducerInfo.ProtoReflect.Descriptor instead.
 func (*ProducerInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *ProducerInfo) GetPartition() uint32 {
@@ -5214,7 +5325,7 @@ type ListProducersResponse struct {
 
 func (x *ListProducersResponse) Reset() {
 	*x = ListProducersResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[54]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5226,7 +5337,7 @@ func (x *ListProducersResponse) String() string {
 func (*ListProducersResponse) ProtoMessage() {}
 
 func (x *ListProducersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[54]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5239,7 +5350,7 @@ func (x *ListProducersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListProducersResponse.ProtoReflect.Descriptor instead.
 func (*ListProducersResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *ListProducersResponse) GetProducers() []*ProducerInfo {
@@ -5271,7 +5382,7 @@ type ListLeasesRequest struct {
 
 func (x *ListLeasesRequest) Reset() {
 	*x = ListLeasesRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[55]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5283,7 +5394,7 @@ func (x *ListLeasesRequest) String() string {
 func (*ListLeasesRequest) ProtoMessage() {}
 
 func (x *ListLeasesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[55]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5296,7 +5407,7 @@ func (x *ListLeasesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLeasesRequest.ProtoReflect.Descriptor instead.
 func (*ListLeasesRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *ListLeasesRequest) GetTopic() string {
@@ -5361,7 +5472,7 @@ type LeaseInfo struct {
 
 func (x *LeaseInfo) Reset() {
 	*x = LeaseInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[56]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5373,7 +5484,7 @@ func (x *LeaseInfo) String() string {
 func (*LeaseInfo) ProtoMessage() {}
 
 func (x *LeaseInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[56]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5386,7 +5497,7 @@ func (x *LeaseInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseInfo.ProtoReflect.Descriptor instead.
 func (*LeaseInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *LeaseInfo) GetPartition() uint32 {
@@ -5434,7 +5545,7 @@ type ListLeasesResponse struct {
 
 func (x *ListLeasesResponse) Reset() {
 	*x = ListLeasesResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[57]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5446,7 +5557,7 @@ func (x *ListLeasesResponse) String() string {
 func (*ListLeasesResponse) ProtoMessage() {}
 
 func (x *ListLeasesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[57]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5459,7 +5570,7 @@ func (x *ListLeasesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLeasesResponse.ProtoReflect.Descriptor instead.
 func (*ListLeasesResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *ListLeasesResponse) GetLeases() []*LeaseInfo {
@@ -5486,7 +5597,7 @@ type LeaseToRelease struct {
 
 func (x *LeaseToRelease) Reset() {
 	*x = LeaseToRelease{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[58]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5498,7 +5609,7 @@ func (x *LeaseToRelease) String() string {
 func (*LeaseToRelease) ProtoMessage() {}
 
 func (x *LeaseToRelease) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[58]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5511,7 +5622,7 @@ func (x *LeaseToRelease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseToRelease.ProtoReflect.Descriptor instead.
 func (*LeaseToRelease) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *LeaseToRelease) GetPartition() uint32 {
@@ -5541,7 +5652,7 @@ type ReleaseLeasesRequest struct {
 
 func (x *ReleaseLeasesRequest) Reset() {
 	*x = ReleaseLeasesRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[59]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5553,7 +5664,7 @@ func (x *ReleaseLeasesRequest) String() string {
 func (*ReleaseLeasesRequest) ProtoMessage() {}
 
 func (x *ReleaseLeasesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[59]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5566,7 +5677,7 @@ func (x *ReleaseLeasesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseLeasesRequest.ProtoReflect.Descriptor instead.
 func (*ReleaseLeasesRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *ReleaseLeasesRequest) GetTopic() string {
@@ -5613,7 +5724,7 @@ type ReleaseLeasesResponse struct {
 
 func (x *ReleaseLeasesResponse) Reset() {
 	*x = ReleaseLeasesResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[60]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5625,7 +5736,7 @@ func (x *ReleaseLeasesResponse) String() string {
 func (*ReleaseLeasesResponse) ProtoMessage() {}
 
 func (x *ReleaseLeasesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[60]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5638,7 +5749,7 @@ func (x *ReleaseLeasesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseLeasesResponse.ProtoReflect.Descriptor instead.
 func (*ReleaseLeasesResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *ReleaseLeasesResponse) GetReleasedRecords() uint64 {
@@ -5661,7 +5772,7 @@ type ListSessionsRequest struct {
 
 func (x *ListSessionsRequest) Reset() {
 	*x = ListSessionsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[61]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5673,7 +5784,7 @@ func (x *ListSessionsRequest) String() string {
 func (*ListSessionsRequest) ProtoMessage() {}
 
 func (x *ListSessionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[61]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5686,7 +5797,7 @@ func (x *ListSessionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSessionsRequest.ProtoReflect.Descriptor instead.
 func (*ListSessionsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *ListSessionsRequest) GetTopic() string {
@@ -5741,7 +5852,7 @@ type SessionInfo struct {
 
 func (x *SessionInfo) Reset() {
 	*x = SessionInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[62]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5753,7 +5864,7 @@ func (x *SessionInfo) String() string {
 func (*SessionInfo) ProtoMessage() {}
 
 func (x *SessionInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[62]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5766,7 +5877,7 @@ func (x *SessionInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionInfo.ProtoReflect.Descriptor instead.
 func (*SessionInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *SessionInfo) GetSessionId() string {
@@ -5842,7 +5953,7 @@ type ListSessionsResponse struct {
 
 func (x *ListSessionsResponse) Reset() {
 	*x = ListSessionsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[63]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5854,7 +5965,7 @@ func (x *ListSessionsResponse) String() string {
 func (*ListSessionsResponse) ProtoMessage() {}
 
 func (x *ListSessionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[63]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5867,7 +5978,7 @@ func (x *ListSessionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSessionsResponse.ProtoReflect.Descriptor instead.
 func (*ListSessionsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *ListSessionsResponse) GetSessions() []*SessionInfo {
@@ -5896,7 +6007,7 @@ type KickSessionRequest struct {
 
 func (x *KickSessionRequest) Reset() {
 	*x = KickSessionRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[64]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5908,7 +6019,7 @@ func (x *KickSessionRequest) String() string {
 func (*KickSessionRequest) ProtoMessage() {}
 
 func (x *KickSessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[64]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5921,7 +6032,7 @@ func (x *KickSessionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KickSessionRequest.ProtoReflect.Descriptor instead.
 func (*KickSessionRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{64}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *KickSessionRequest) GetTopic() string {
@@ -5961,7 +6072,7 @@ type KickSessionResponse struct {
 
 func (x *KickSessionResponse) Reset() {
 	*x = KickSessionResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[65]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5973,7 +6084,7 @@ func (x *KickSessionResponse) String() string {
 func (*KickSessionResponse) ProtoMessage() {}
 
 func (x *KickSessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[65]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5986,7 +6097,7 @@ func (x *KickSessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KickSessionResponse.ProtoReflect.Descriptor instead.
 func (*KickSessionResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{65}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *KickSessionResponse) GetReleasedRecords() uint64 {
@@ -6006,7 +6117,7 @@ type SeekPartition struct {
 
 func (x *SeekPartition) Reset() {
 	*x = SeekPartition{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[66]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6018,7 +6129,7 @@ func (x *SeekPartition) String() string {
 func (*SeekPartition) ProtoMessage() {}
 
 func (x *SeekPartition) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[66]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6031,7 +6142,7 @@ func (x *SeekPartition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SeekPartition.ProtoReflect.Descriptor instead.
 func (*SeekPartition) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{66}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *SeekPartition) GetPartition() uint32 {
@@ -6063,7 +6174,7 @@ type SeekRequest struct {
 
 func (x *SeekRequest) Reset() {
 	*x = SeekRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[67]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6075,7 +6186,7 @@ func (x *SeekRequest) String() string {
 func (*SeekRequest) ProtoMessage() {}
 
 func (x *SeekRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[67]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6088,7 +6199,7 @@ func (x *SeekRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SeekRequest.ProtoReflect.Descriptor instead.
 func (*SeekRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{67}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *SeekRequest) GetTopic() string {
@@ -6149,7 +6260,7 @@ type SeekResponse struct {
 
 func (x *SeekResponse) Reset() {
 	*x = SeekResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[68]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6161,7 +6272,7 @@ func (x *SeekResponse) String() string {
 func (*SeekResponse) ProtoMessage() {}
 
 func (x *SeekResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[68]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6174,7 +6285,7 @@ func (x *SeekResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SeekResponse.ProtoReflect.Descriptor instead.
 func (*SeekResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{68}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *SeekResponse) GetPositions() []*PartitionPosition {
@@ -6198,7 +6309,7 @@ type PurgeRequest struct {
 
 func (x *PurgeRequest) Reset() {
 	*x = PurgeRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[69]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6210,7 +6321,7 @@ func (x *PurgeRequest) String() string {
 func (*PurgeRequest) ProtoMessage() {}
 
 func (x *PurgeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[69]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6223,7 +6334,7 @@ func (x *PurgeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeRequest.ProtoReflect.Descriptor instead.
 func (*PurgeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{69}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *PurgeRequest) GetTopic() string {
@@ -6278,7 +6389,7 @@ type PurgeResponse struct {
 
 func (x *PurgeResponse) Reset() {
 	*x = PurgeResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[70]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6290,7 +6401,7 @@ func (x *PurgeResponse) String() string {
 func (*PurgeResponse) ProtoMessage() {}
 
 func (x *PurgeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[70]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6303,7 +6414,7 @@ func (x *PurgeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeResponse.ProtoReflect.Descriptor instead.
 func (*PurgeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{70}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *PurgeResponse) GetPurgedRecords() uint64 {
@@ -6341,7 +6452,7 @@ type BrowseRecordsRequest struct {
 
 func (x *BrowseRecordsRequest) Reset() {
 	*x = BrowseRecordsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[71]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6353,7 +6464,7 @@ func (x *BrowseRecordsRequest) String() string {
 func (*BrowseRecordsRequest) ProtoMessage() {}
 
 func (x *BrowseRecordsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[71]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6366,7 +6477,7 @@ func (x *BrowseRecordsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BrowseRecordsRequest.ProtoReflect.Descriptor instead.
 func (*BrowseRecordsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{71}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *BrowseRecordsRequest) GetTopic() string {
@@ -6481,7 +6592,7 @@ type BrowsedRecord struct {
 
 func (x *BrowsedRecord) Reset() {
 	*x = BrowsedRecord{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[72]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6493,7 +6604,7 @@ func (x *BrowsedRecord) String() string {
 func (*BrowsedRecord) ProtoMessage() {}
 
 func (x *BrowsedRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[72]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6506,7 +6617,7 @@ func (x *BrowsedRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BrowsedRecord.ProtoReflect.Descriptor instead.
 func (*BrowsedRecord) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{72}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *BrowsedRecord) GetPartition() uint32 {
@@ -6611,7 +6722,7 @@ type BrowseRecordsResponse struct {
 
 func (x *BrowseRecordsResponse) Reset() {
 	*x = BrowseRecordsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[73]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6623,7 +6734,7 @@ func (x *BrowseRecordsResponse) String() string {
 func (*BrowseRecordsResponse) ProtoMessage() {}
 
 func (x *BrowseRecordsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[73]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6636,7 +6747,7 @@ func (x *BrowseRecordsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BrowseRecordsResponse.ProtoReflect.Descriptor instead.
 func (*BrowseRecordsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{73}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *BrowseRecordsResponse) GetRecords() []*BrowsedRecord {
@@ -6671,7 +6782,7 @@ type RecordSearch struct {
 
 func (x *RecordSearch) Reset() {
 	*x = RecordSearch{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[74]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6683,7 +6794,7 @@ func (x *RecordSearch) String() string {
 func (*RecordSearch) ProtoMessage() {}
 
 func (x *RecordSearch) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[74]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6696,7 +6807,7 @@ func (x *RecordSearch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordSearch.ProtoReflect.Descriptor instead.
 func (*RecordSearch) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{74}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *RecordSearch) GetMatches() []*BrowsedRecord {
@@ -6730,7 +6841,7 @@ type RecordToCancel struct {
 
 func (x *RecordToCancel) Reset() {
 	*x = RecordToCancel{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[75]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6742,7 +6853,7 @@ func (x *RecordToCancel) String() string {
 func (*RecordToCancel) ProtoMessage() {}
 
 func (x *RecordToCancel) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[75]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6755,7 +6866,7 @@ func (x *RecordToCancel) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordToCancel.ProtoReflect.Descriptor instead.
 func (*RecordToCancel) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{75}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *RecordToCancel) GetPartition() uint32 {
@@ -6787,7 +6898,7 @@ type CancelRecordsRequest struct {
 
 func (x *CancelRecordsRequest) Reset() {
 	*x = CancelRecordsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[76]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6799,7 +6910,7 @@ func (x *CancelRecordsRequest) String() string {
 func (*CancelRecordsRequest) ProtoMessage() {}
 
 func (x *CancelRecordsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[76]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6812,7 +6923,7 @@ func (x *CancelRecordsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelRecordsRequest.ProtoReflect.Descriptor instead.
 func (*CancelRecordsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{76}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *CancelRecordsRequest) GetTopic() string {
@@ -6876,7 +6987,7 @@ type CancelResult struct {
 
 func (x *CancelResult) Reset() {
 	*x = CancelResult{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[77]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6888,7 +6999,7 @@ func (x *CancelResult) String() string {
 func (*CancelResult) ProtoMessage() {}
 
 func (x *CancelResult) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[77]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6901,7 +7012,7 @@ func (x *CancelResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelResult.ProtoReflect.Descriptor instead.
 func (*CancelResult) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *CancelResult) GetPartition() uint32 {
@@ -6943,7 +7054,7 @@ type CancelRecordsResponse struct {
 
 func (x *CancelRecordsResponse) Reset() {
 	*x = CancelRecordsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[78]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6955,7 +7066,7 @@ func (x *CancelRecordsResponse) String() string {
 func (*CancelRecordsResponse) ProtoMessage() {}
 
 func (x *CancelRecordsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[78]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6968,7 +7079,7 @@ func (x *CancelRecordsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelRecordsResponse.ProtoReflect.Descriptor instead.
 func (*CancelRecordsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *CancelRecordsResponse) GetResults() []*CancelResult {
@@ -7021,7 +7132,7 @@ type RedriveRequest struct {
 
 func (x *RedriveRequest) Reset() {
 	*x = RedriveRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[79]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7033,7 +7144,7 @@ func (x *RedriveRequest) String() string {
 func (*RedriveRequest) ProtoMessage() {}
 
 func (x *RedriveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[79]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7046,7 +7157,7 @@ func (x *RedriveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveRequest.ProtoReflect.Descriptor instead.
 func (*RedriveRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{79}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *RedriveRequest) GetDeadLetterTopic() string {
@@ -7207,7 +7318,7 @@ type RedriveSelection struct {
 
 func (x *RedriveSelection) Reset() {
 	*x = RedriveSelection{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[80]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7219,7 +7330,7 @@ func (x *RedriveSelection) String() string {
 func (*RedriveSelection) ProtoMessage() {}
 
 func (x *RedriveSelection) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[80]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7232,7 +7343,7 @@ func (x *RedriveSelection) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveSelection.ProtoReflect.Descriptor instead.
 func (*RedriveSelection) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{80}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *RedriveSelection) GetDeadLetterTopic() string {
@@ -7265,7 +7376,7 @@ type RedriveResponse struct {
 
 func (x *RedriveResponse) Reset() {
 	*x = RedriveResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[81]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7277,7 +7388,7 @@ func (x *RedriveResponse) String() string {
 func (*RedriveResponse) ProtoMessage() {}
 
 func (x *RedriveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[81]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7290,7 +7401,7 @@ func (x *RedriveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveResponse.ProtoReflect.Descriptor instead.
 func (*RedriveResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{81}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *RedriveResponse) GetOperation() *Operation {
@@ -7308,7 +7419,7 @@ type GetClusterRequest struct {
 
 func (x *GetClusterRequest) Reset() {
 	*x = GetClusterRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7320,7 +7431,7 @@ func (x *GetClusterRequest) String() string {
 func (*GetClusterRequest) ProtoMessage() {}
 
 func (x *GetClusterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7333,29 +7444,30 @@ func (x *GetClusterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterRequest.ProtoReflect.Descriptor instead.
 func (*GetClusterRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{82}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 type Problem struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Kind          string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
-	Severity      ProblemSeverity        `protobuf:"varint,2,opt,name=severity,proto3,enum=quorumq.v1.ProblemSeverity" json:"severity,omitempty"`
-	Summary       string                 `protobuf:"bytes,3,opt,name=summary,proto3" json:"summary,omitempty"`
-	Advice        string                 `protobuf:"bytes,4,opt,name=advice,proto3" json:"advice,omitempty"`
-	Value         float64                `protobuf:"fixed64,5,opt,name=value,proto3" json:"value,omitempty"`
-	NodeId        uint64                 `protobuf:"varint,6,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Topic         string                 `protobuf:"bytes,7,opt,name=topic,proto3" json:"topic,omitempty"`
-	Subscription  string                 `protobuf:"bytes,8,opt,name=subscription,proto3" json:"subscription,omitempty"`
-	Mirror        string                 `protobuf:"bytes,9,opt,name=mirror,proto3" json:"mirror,omitempty"`
-	OperationId   string                 `protobuf:"bytes,10,opt,name=operation_id,json=operationId,proto3" json:"operation_id,omitempty"`
-	TransactionId string                 `protobuf:"bytes,11,opt,name=transaction_id,json=transactionId,proto3" json:"transaction_id,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Kind           string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
+	Severity       ProblemSeverity        `protobuf:"varint,2,opt,name=severity,proto3,enum=quorumq.v1.ProblemSeverity" json:"severity,omitempty"`
+	Summary        string                 `protobuf:"bytes,3,opt,name=summary,proto3" json:"summary,omitempty"`
+	Advice         string                 `protobuf:"bytes,4,opt,name=advice,proto3" json:"advice,omitempty"`
+	Value          float64                `protobuf:"fixed64,5,opt,name=value,proto3" json:"value,omitempty"`
+	NodeId         uint64                 `protobuf:"varint,6,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	Topic          string                 `protobuf:"bytes,7,opt,name=topic,proto3" json:"topic,omitempty"`
+	Subscription   string                 `protobuf:"bytes,8,opt,name=subscription,proto3" json:"subscription,omitempty"`
+	Mirror         string                 `protobuf:"bytes,9,opt,name=mirror,proto3" json:"mirror,omitempty"`
+	OperationId    string                 `protobuf:"bytes,10,opt,name=operation_id,json=operationId,proto3" json:"operation_id,omitempty"`
+	TransactionId  string                 `protobuf:"bytes,11,opt,name=transaction_id,json=transactionId,proto3" json:"transaction_id,omitempty"`
+	BlockingRecord *BlockingRecord        `protobuf:"bytes,12,opt,name=blocking_record,json=blockingRecord,proto3,oneof" json:"blocking_record,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Problem) Reset() {
 	*x = Problem{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7367,7 +7479,7 @@ func (x *Problem) String() string {
 func (*Problem) ProtoMessage() {}
 
 func (x *Problem) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7380,7 +7492,7 @@ func (x *Problem) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Problem.ProtoReflect.Descriptor instead.
 func (*Problem) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{83}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *Problem) GetKind() string {
@@ -7460,6 +7572,13 @@ func (x *Problem) GetTransactionId() string {
 	return ""
 }
 
+func (x *Problem) GetBlockingRecord() *BlockingRecord {
+	if x != nil {
+		return x.BlockingRecord
+	}
+	return nil
+}
+
 type NodeInfo struct {
 	state                     protoimpl.MessageState `protogen:"open.v1"`
 	NodeId                    uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
@@ -7510,7 +7629,7 @@ type NodeInfo struct {
 
 func (x *NodeInfo) Reset() {
 	*x = NodeInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7522,7 +7641,7 @@ func (x *NodeInfo) String() string {
 func (*NodeInfo) ProtoMessage() {}
 
 func (x *NodeInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7535,7 +7654,7 @@ func (x *NodeInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeInfo.ProtoReflect.Descriptor instead.
 func (*NodeInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{84}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *NodeInfo) GetNodeId() uint64 {
@@ -7841,7 +7960,7 @@ type PortExposure struct {
 
 func (x *PortExposure) Reset() {
 	*x = PortExposure{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7853,7 +7972,7 @@ func (x *PortExposure) String() string {
 func (*PortExposure) ProtoMessage() {}
 
 func (x *PortExposure) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7866,7 +7985,7 @@ func (x *PortExposure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PortExposure.ProtoReflect.Descriptor instead.
 func (*PortExposure) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{85}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *PortExposure) GetProblems() []string {
@@ -7889,7 +8008,7 @@ type EncryptionInfo struct {
 
 func (x *EncryptionInfo) Reset() {
 	*x = EncryptionInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7901,7 +8020,7 @@ func (x *EncryptionInfo) String() string {
 func (*EncryptionInfo) ProtoMessage() {}
 
 func (x *EncryptionInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7914,7 +8033,7 @@ func (x *EncryptionInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EncryptionInfo.ProtoReflect.Descriptor instead.
 func (*EncryptionInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{86}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *EncryptionInfo) GetIsComplete() bool {
@@ -7966,7 +8085,7 @@ type SetAsideDirectory struct {
 
 func (x *SetAsideDirectory) Reset() {
 	*x = SetAsideDirectory{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7978,7 +8097,7 @@ func (x *SetAsideDirectory) String() string {
 func (*SetAsideDirectory) ProtoMessage() {}
 
 func (x *SetAsideDirectory) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7991,7 +8110,7 @@ func (x *SetAsideDirectory) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetAsideDirectory.ProtoReflect.Descriptor instead.
 func (*SetAsideDirectory) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{87}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *SetAsideDirectory) GetPath() string {
@@ -8045,7 +8164,7 @@ type DeleteSetAsideRequest struct {
 
 func (x *DeleteSetAsideRequest) Reset() {
 	*x = DeleteSetAsideRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8057,7 +8176,7 @@ func (x *DeleteSetAsideRequest) String() string {
 func (*DeleteSetAsideRequest) ProtoMessage() {}
 
 func (x *DeleteSetAsideRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8070,7 +8189,7 @@ func (x *DeleteSetAsideRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteSetAsideRequest.ProtoReflect.Descriptor instead.
 func (*DeleteSetAsideRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{88}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *DeleteSetAsideRequest) GetNodeId() uint64 {
@@ -8089,7 +8208,7 @@ type DeleteSetAsideResponse struct {
 
 func (x *DeleteSetAsideResponse) Reset() {
 	*x = DeleteSetAsideResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8101,7 +8220,7 @@ func (x *DeleteSetAsideResponse) String() string {
 func (*DeleteSetAsideResponse) ProtoMessage() {}
 
 func (x *DeleteSetAsideResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8114,7 +8233,7 @@ func (x *DeleteSetAsideResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteSetAsideResponse.ProtoReflect.Descriptor instead.
 func (*DeleteSetAsideResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{89}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *DeleteSetAsideResponse) GetDeleted() []*SetAsideDirectory {
@@ -8138,7 +8257,7 @@ type TransferProgress struct {
 
 func (x *TransferProgress) Reset() {
 	*x = TransferProgress{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8150,7 +8269,7 @@ func (x *TransferProgress) String() string {
 func (*TransferProgress) ProtoMessage() {}
 
 func (x *TransferProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8163,7 +8282,7 @@ func (x *TransferProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferProgress.ProtoReflect.Descriptor instead.
 func (*TransferProgress) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{90}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *TransferProgress) GetDoneBytes() uint64 {
@@ -8221,7 +8340,7 @@ type TransferInfo struct {
 
 func (x *TransferInfo) Reset() {
 	*x = TransferInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8233,7 +8352,7 @@ func (x *TransferInfo) String() string {
 func (*TransferInfo) ProtoMessage() {}
 
 func (x *TransferInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8246,7 +8365,7 @@ func (x *TransferInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferInfo.ProtoReflect.Descriptor instead.
 func (*TransferInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{91}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *TransferInfo) GetKind() TransferKind {
@@ -8298,7 +8417,7 @@ type NodeTransfers struct {
 
 func (x *NodeTransfers) Reset() {
 	*x = NodeTransfers{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8310,7 +8429,7 @@ func (x *NodeTransfers) String() string {
 func (*NodeTransfers) ProtoMessage() {}
 
 func (x *NodeTransfers) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8323,7 +8442,7 @@ func (x *NodeTransfers) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeTransfers.ProtoReflect.Descriptor instead.
 func (*NodeTransfers) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{92}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *NodeTransfers) GetLimitBytesPerS() uint64 {
@@ -8377,7 +8496,7 @@ type SetTransferLimitRequest struct {
 
 func (x *SetTransferLimitRequest) Reset() {
 	*x = SetTransferLimitRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8389,7 +8508,7 @@ func (x *SetTransferLimitRequest) String() string {
 func (*SetTransferLimitRequest) ProtoMessage() {}
 
 func (x *SetTransferLimitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8402,7 +8521,7 @@ func (x *SetTransferLimitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetTransferLimitRequest.ProtoReflect.Descriptor instead.
 func (*SetTransferLimitRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{93}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *SetTransferLimitRequest) GetBytesPerS() uint64 {
@@ -8420,7 +8539,7 @@ type SetTransferLimitResponse struct {
 
 func (x *SetTransferLimitResponse) Reset() {
 	*x = SetTransferLimitResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8432,7 +8551,7 @@ func (x *SetTransferLimitResponse) String() string {
 func (*SetTransferLimitResponse) ProtoMessage() {}
 
 func (x *SetTransferLimitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8445,7 +8564,7 @@ func (x *SetTransferLimitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetTransferLimitResponse.ProtoReflect.Descriptor instead.
 func (*SetTransferLimitResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{94}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{95}
 }
 
 type OwnRemoteStoreRequest struct {
@@ -8456,7 +8575,7 @@ type OwnRemoteStoreRequest struct {
 
 func (x *OwnRemoteStoreRequest) Reset() {
 	*x = OwnRemoteStoreRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8468,7 +8587,7 @@ func (x *OwnRemoteStoreRequest) String() string {
 func (*OwnRemoteStoreRequest) ProtoMessage() {}
 
 func (x *OwnRemoteStoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8481,7 +8600,7 @@ func (x *OwnRemoteStoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OwnRemoteStoreRequest.ProtoReflect.Descriptor instead.
 func (*OwnRemoteStoreRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{95}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{96}
 }
 
 type OwnRemoteStoreResponse struct {
@@ -8493,7 +8612,7 @@ type OwnRemoteStoreResponse struct {
 
 func (x *OwnRemoteStoreResponse) Reset() {
 	*x = OwnRemoteStoreResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8505,7 +8624,7 @@ func (x *OwnRemoteStoreResponse) String() string {
 func (*OwnRemoteStoreResponse) ProtoMessage() {}
 
 func (x *OwnRemoteStoreResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8518,7 +8637,7 @@ func (x *OwnRemoteStoreResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OwnRemoteStoreResponse.ProtoReflect.Descriptor instead.
 func (*OwnRemoteStoreResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{96}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *OwnRemoteStoreResponse) GetChanged() bool {
@@ -8544,7 +8663,7 @@ type WorkerInfo struct {
 
 func (x *WorkerInfo) Reset() {
 	*x = WorkerInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8556,7 +8675,7 @@ func (x *WorkerInfo) String() string {
 func (*WorkerInfo) ProtoMessage() {}
 
 func (x *WorkerInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8569,7 +8688,7 @@ func (x *WorkerInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkerInfo.ProtoReflect.Descriptor instead.
 func (*WorkerInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{97}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *WorkerInfo) GetWorker() uint32 {
@@ -8639,7 +8758,7 @@ type FeatureInfo struct {
 
 func (x *FeatureInfo) Reset() {
 	*x = FeatureInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8651,7 +8770,7 @@ func (x *FeatureInfo) String() string {
 func (*FeatureInfo) ProtoMessage() {}
 
 func (x *FeatureInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8664,7 +8783,7 @@ func (x *FeatureInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FeatureInfo.ProtoReflect.Descriptor instead.
 func (*FeatureInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{98}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *FeatureInfo) GetFeature() Feature {
@@ -8702,7 +8821,7 @@ type ClusterCounts struct {
 
 func (x *ClusterCounts) Reset() {
 	*x = ClusterCounts{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8714,7 +8833,7 @@ func (x *ClusterCounts) String() string {
 func (*ClusterCounts) ProtoMessage() {}
 
 func (x *ClusterCounts) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8727,7 +8846,7 @@ func (x *ClusterCounts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterCounts.ProtoReflect.Descriptor instead.
 func (*ClusterCounts) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{99}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{100}
 }
 
 func (x *ClusterCounts) GetTopics() uint32 {
@@ -8796,7 +8915,7 @@ type GetClusterResponse struct {
 
 func (x *GetClusterResponse) Reset() {
 	*x = GetClusterResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8808,7 +8927,7 @@ func (x *GetClusterResponse) String() string {
 func (*GetClusterResponse) ProtoMessage() {}
 
 func (x *GetClusterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8821,7 +8940,7 @@ func (x *GetClusterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterResponse.ProtoReflect.Descriptor instead.
 func (*GetClusterResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{100}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *GetClusterResponse) GetClusterId() string {
@@ -8946,7 +9065,7 @@ type AddNodeRequest struct {
 
 func (x *AddNodeRequest) Reset() {
 	*x = AddNodeRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8958,7 +9077,7 @@ func (x *AddNodeRequest) String() string {
 func (*AddNodeRequest) ProtoMessage() {}
 
 func (x *AddNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8971,7 +9090,7 @@ func (x *AddNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddNodeRequest.ProtoReflect.Descriptor instead.
 func (*AddNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{101}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{102}
 }
 
 func (x *AddNodeRequest) GetNodeId() uint64 {
@@ -8997,7 +9116,7 @@ type AddNodeResponse struct {
 
 func (x *AddNodeResponse) Reset() {
 	*x = AddNodeResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9009,7 +9128,7 @@ func (x *AddNodeResponse) String() string {
 func (*AddNodeResponse) ProtoMessage() {}
 
 func (x *AddNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9022,7 +9141,7 @@ func (x *AddNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddNodeResponse.ProtoReflect.Descriptor instead.
 func (*AddNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{102}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{103}
 }
 
 func (x *AddNodeResponse) GetOperation() *Operation {
@@ -9042,7 +9161,7 @@ type DrainNodeRequest struct {
 
 func (x *DrainNodeRequest) Reset() {
 	*x = DrainNodeRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9054,7 +9173,7 @@ func (x *DrainNodeRequest) String() string {
 func (*DrainNodeRequest) ProtoMessage() {}
 
 func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9067,7 +9186,7 @@ func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*DrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{103}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{104}
 }
 
 func (x *DrainNodeRequest) GetNodeId() uint64 {
@@ -9093,7 +9212,7 @@ type DrainNodeResponse struct {
 
 func (x *DrainNodeResponse) Reset() {
 	*x = DrainNodeResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9105,7 +9224,7 @@ func (x *DrainNodeResponse) String() string {
 func (*DrainNodeResponse) ProtoMessage() {}
 
 func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9118,7 +9237,7 @@ func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*DrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{104}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{105}
 }
 
 func (x *DrainNodeResponse) GetOperation() *Operation {
@@ -9138,7 +9257,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9150,7 +9269,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9163,7 +9282,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{105}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{106}
 }
 
 func (x *RemoveNodeRequest) GetNodeId() uint64 {
@@ -9189,7 +9308,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9201,7 +9320,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9214,7 +9333,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{106}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{107}
 }
 
 func (x *RemoveNodeResponse) GetOperation() *Operation {
@@ -9236,7 +9355,7 @@ type MoveReplicaRequest struct {
 
 func (x *MoveReplicaRequest) Reset() {
 	*x = MoveReplicaRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9248,7 +9367,7 @@ func (x *MoveReplicaRequest) String() string {
 func (*MoveReplicaRequest) ProtoMessage() {}
 
 func (x *MoveReplicaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9261,7 +9380,7 @@ func (x *MoveReplicaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveReplicaRequest.ProtoReflect.Descriptor instead.
 func (*MoveReplicaRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{107}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{108}
 }
 
 func (x *MoveReplicaRequest) GetTopic() string {
@@ -9301,7 +9420,7 @@ type MoveReplicaResponse struct {
 
 func (x *MoveReplicaResponse) Reset() {
 	*x = MoveReplicaResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9313,7 +9432,7 @@ func (x *MoveReplicaResponse) String() string {
 func (*MoveReplicaResponse) ProtoMessage() {}
 
 func (x *MoveReplicaResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9326,7 +9445,7 @@ func (x *MoveReplicaResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveReplicaResponse.ProtoReflect.Descriptor instead.
 func (*MoveReplicaResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{108}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{109}
 }
 
 func (x *MoveReplicaResponse) GetOperation() *Operation {
@@ -9347,7 +9466,7 @@ type TransferLeaderRequest struct {
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9359,7 +9478,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9372,7 +9491,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{109}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{110}
 }
 
 func (x *TransferLeaderRequest) GetTopic() string {
@@ -9405,7 +9524,7 @@ type TransferLeaderResponse struct {
 
 func (x *TransferLeaderResponse) Reset() {
 	*x = TransferLeaderResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9417,7 +9536,7 @@ func (x *TransferLeaderResponse) String() string {
 func (*TransferLeaderResponse) ProtoMessage() {}
 
 func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9430,7 +9549,7 @@ func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{110}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{111}
 }
 
 func (x *TransferLeaderResponse) GetLeader() *Leader {
@@ -9451,7 +9570,7 @@ type RecoverPartitionRequest struct {
 
 func (x *RecoverPartitionRequest) Reset() {
 	*x = RecoverPartitionRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9463,7 +9582,7 @@ func (x *RecoverPartitionRequest) String() string {
 func (*RecoverPartitionRequest) ProtoMessage() {}
 
 func (x *RecoverPartitionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9476,7 +9595,7 @@ func (x *RecoverPartitionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverPartitionRequest.ProtoReflect.Descriptor instead.
 func (*RecoverPartitionRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{111}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{112}
 }
 
 func (x *RecoverPartitionRequest) GetTopic() string {
@@ -9509,7 +9628,7 @@ type RecoverPartitionResponse struct {
 
 func (x *RecoverPartitionResponse) Reset() {
 	*x = RecoverPartitionResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9521,7 +9640,7 @@ func (x *RecoverPartitionResponse) String() string {
 func (*RecoverPartitionResponse) ProtoMessage() {}
 
 func (x *RecoverPartitionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9534,7 +9653,7 @@ func (x *RecoverPartitionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverPartitionResponse.ProtoReflect.Descriptor instead.
 func (*RecoverPartitionResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{112}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{113}
 }
 
 func (x *RecoverPartitionResponse) GetLeader() *Leader {
@@ -9571,7 +9690,7 @@ type Operation struct {
 
 func (x *Operation) Reset() {
 	*x = Operation{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9583,7 +9702,7 @@ func (x *Operation) String() string {
 func (*Operation) ProtoMessage() {}
 
 func (x *Operation) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9596,7 +9715,7 @@ func (x *Operation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operation.ProtoReflect.Descriptor instead.
 func (*Operation) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{113}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{114}
 }
 
 func (x *Operation) GetOperationId() string {
@@ -9743,7 +9862,7 @@ type GetOperationRequest struct {
 
 func (x *GetOperationRequest) Reset() {
 	*x = GetOperationRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9755,7 +9874,7 @@ func (x *GetOperationRequest) String() string {
 func (*GetOperationRequest) ProtoMessage() {}
 
 func (x *GetOperationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9768,7 +9887,7 @@ func (x *GetOperationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOperationRequest.ProtoReflect.Descriptor instead.
 func (*GetOperationRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{114}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{115}
 }
 
 func (x *GetOperationRequest) GetOperationId() string {
@@ -9801,7 +9920,7 @@ type GetOperationResponse struct {
 
 func (x *GetOperationResponse) Reset() {
 	*x = GetOperationResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9813,7 +9932,7 @@ func (x *GetOperationResponse) String() string {
 func (*GetOperationResponse) ProtoMessage() {}
 
 func (x *GetOperationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9826,7 +9945,7 @@ func (x *GetOperationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOperationResponse.ProtoReflect.Descriptor instead.
 func (*GetOperationResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{115}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{116}
 }
 
 func (x *GetOperationResponse) GetOperation() *Operation {
@@ -9845,7 +9964,7 @@ type CancelOperationRequest struct {
 
 func (x *CancelOperationRequest) Reset() {
 	*x = CancelOperationRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9857,7 +9976,7 @@ func (x *CancelOperationRequest) String() string {
 func (*CancelOperationRequest) ProtoMessage() {}
 
 func (x *CancelOperationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9870,7 +9989,7 @@ func (x *CancelOperationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelOperationRequest.ProtoReflect.Descriptor instead.
 func (*CancelOperationRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{116}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{117}
 }
 
 func (x *CancelOperationRequest) GetOperationId() string {
@@ -9889,7 +10008,7 @@ type CancelOperationResponse struct {
 
 func (x *CancelOperationResponse) Reset() {
 	*x = CancelOperationResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9901,7 +10020,7 @@ func (x *CancelOperationResponse) String() string {
 func (*CancelOperationResponse) ProtoMessage() {}
 
 func (x *CancelOperationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9914,7 +10033,7 @@ func (x *CancelOperationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelOperationResponse.ProtoReflect.Descriptor instead.
 func (*CancelOperationResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{117}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{118}
 }
 
 func (x *CancelOperationResponse) GetOperation() *Operation {
@@ -9936,7 +10055,7 @@ type ListOperationsRequest struct {
 
 func (x *ListOperationsRequest) Reset() {
 	*x = ListOperationsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9948,7 +10067,7 @@ func (x *ListOperationsRequest) String() string {
 func (*ListOperationsRequest) ProtoMessage() {}
 
 func (x *ListOperationsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9961,7 +10080,7 @@ func (x *ListOperationsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOperationsRequest.ProtoReflect.Descriptor instead.
 func (*ListOperationsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{118}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{119}
 }
 
 func (x *ListOperationsRequest) GetRunningOnly() bool {
@@ -10002,7 +10121,7 @@ type ListOperationsResponse struct {
 
 func (x *ListOperationsResponse) Reset() {
 	*x = ListOperationsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10014,7 +10133,7 @@ func (x *ListOperationsResponse) String() string {
 func (*ListOperationsResponse) ProtoMessage() {}
 
 func (x *ListOperationsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10027,7 +10146,7 @@ func (x *ListOperationsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOperationsResponse.ProtoReflect.Descriptor instead.
 func (*ListOperationsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{119}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{120}
 }
 
 func (x *ListOperationsResponse) GetOperations() []*Operation {
@@ -10058,7 +10177,7 @@ type ScannedRange struct {
 
 func (x *ScannedRange) Reset() {
 	*x = ScannedRange{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10070,7 +10189,7 @@ func (x *ScannedRange) String() string {
 func (*ScannedRange) ProtoMessage() {}
 
 func (x *ScannedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10083,7 +10202,7 @@ func (x *ScannedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScannedRange.ProtoReflect.Descriptor instead.
 func (*ScannedRange) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{120}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{121}
 }
 
 func (x *ScannedRange) GetPartition() uint32 {
@@ -10140,7 +10259,7 @@ type SummarizeDeadLettersRequest struct {
 
 func (x *SummarizeDeadLettersRequest) Reset() {
 	*x = SummarizeDeadLettersRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10152,7 +10271,7 @@ func (x *SummarizeDeadLettersRequest) String() string {
 func (*SummarizeDeadLettersRequest) ProtoMessage() {}
 
 func (x *SummarizeDeadLettersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10165,7 +10284,7 @@ func (x *SummarizeDeadLettersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SummarizeDeadLettersRequest.ProtoReflect.Descriptor instead.
 func (*SummarizeDeadLettersRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{121}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{122}
 }
 
 func (x *SummarizeDeadLettersRequest) GetDeadLetterTopic() string {
@@ -10211,7 +10330,7 @@ type DeadLetterGroup struct {
 
 func (x *DeadLetterGroup) Reset() {
 	*x = DeadLetterGroup{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10223,7 +10342,7 @@ func (x *DeadLetterGroup) String() string {
 func (*DeadLetterGroup) ProtoMessage() {}
 
 func (x *DeadLetterGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10236,7 +10355,7 @@ func (x *DeadLetterGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLetterGroup.ProtoReflect.Descriptor instead.
 func (*DeadLetterGroup) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{122}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{123}
 }
 
 func (x *DeadLetterGroup) GetSourceTopic() string {
@@ -10302,7 +10421,7 @@ type SummarizeDeadLettersResponse struct {
 
 func (x *SummarizeDeadLettersResponse) Reset() {
 	*x = SummarizeDeadLettersResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10314,7 +10433,7 @@ func (x *SummarizeDeadLettersResponse) String() string {
 func (*SummarizeDeadLettersResponse) ProtoMessage() {}
 
 func (x *SummarizeDeadLettersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10327,7 +10446,7 @@ func (x *SummarizeDeadLettersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SummarizeDeadLettersResponse.ProtoReflect.Descriptor instead.
 func (*SummarizeDeadLettersResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{123}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{124}
 }
 
 func (x *SummarizeDeadLettersResponse) GetGroups() []*DeadLetterGroup {
@@ -10384,7 +10503,7 @@ type ListedDeadLetter struct {
 
 func (x *ListedDeadLetter) Reset() {
 	*x = ListedDeadLetter{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10396,7 +10515,7 @@ func (x *ListedDeadLetter) String() string {
 func (*ListedDeadLetter) ProtoMessage() {}
 
 func (x *ListedDeadLetter) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10409,7 +10528,7 @@ func (x *ListedDeadLetter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListedDeadLetter.ProtoReflect.Descriptor instead.
 func (*ListedDeadLetter) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{124}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{125}
 }
 
 func (x *ListedDeadLetter) GetPartition() uint32 {
@@ -10459,7 +10578,7 @@ type TraceRecordRequest struct {
 
 func (x *TraceRecordRequest) Reset() {
 	*x = TraceRecordRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10471,7 +10590,7 @@ func (x *TraceRecordRequest) String() string {
 func (*TraceRecordRequest) ProtoMessage() {}
 
 func (x *TraceRecordRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10484,7 +10603,7 @@ func (x *TraceRecordRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceRecordRequest.ProtoReflect.Descriptor instead.
 func (*TraceRecordRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{125}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{126}
 }
 
 func (x *TraceRecordRequest) GetTopic() string {
@@ -10591,7 +10710,7 @@ type TraceRecordResponse struct {
 
 func (x *TraceRecordResponse) Reset() {
 	*x = TraceRecordResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[127]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10603,7 +10722,7 @@ func (x *TraceRecordResponse) String() string {
 func (*TraceRecordResponse) ProtoMessage() {}
 
 func (x *TraceRecordResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[127]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10616,7 +10735,7 @@ func (x *TraceRecordResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceRecordResponse.ProtoReflect.Descriptor instead.
 func (*TraceRecordResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{126}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{127}
 }
 
 func (x *TraceRecordResponse) GetTraces() []*RecordTrace {
@@ -10677,7 +10796,7 @@ type RecordTrace struct {
 
 func (x *RecordTrace) Reset() {
 	*x = RecordTrace{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[127]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[128]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10689,7 +10808,7 @@ func (x *RecordTrace) String() string {
 func (*RecordTrace) ProtoMessage() {}
 
 func (x *RecordTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[127]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[128]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10702,7 +10821,7 @@ func (x *RecordTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordTrace.ProtoReflect.Descriptor instead.
 func (*RecordTrace) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{127}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{128}
 }
 
 func (x *RecordTrace) GetTopic() string {
@@ -10822,7 +10941,7 @@ type TracedProducer struct {
 
 func (x *TracedProducer) Reset() {
 	*x = TracedProducer{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[128]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[129]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10834,7 +10953,7 @@ func (x *TracedProducer) String() string {
 func (*TracedProducer) ProtoMessage() {}
 
 func (x *TracedProducer) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[128]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[129]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10847,7 +10966,7 @@ func (x *TracedProducer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedProducer.ProtoReflect.Descriptor instead.
 func (*TracedProducer) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{128}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{129}
 }
 
 func (x *TracedProducer) GetProducerId() uint64 {
@@ -10891,7 +11010,7 @@ type RecordOrigin struct {
 
 func (x *RecordOrigin) Reset() {
 	*x = RecordOrigin{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[129]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[130]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10903,7 +11022,7 @@ func (x *RecordOrigin) String() string {
 func (*RecordOrigin) ProtoMessage() {}
 
 func (x *RecordOrigin) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[129]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[130]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10916,7 +11035,7 @@ func (x *RecordOrigin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordOrigin.ProtoReflect.Descriptor instead.
 func (*RecordOrigin) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{129}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{130}
 }
 
 func (x *RecordOrigin) GetKind() OriginKind {
@@ -10965,7 +11084,7 @@ type SubscriptionTrace struct {
 
 func (x *SubscriptionTrace) Reset() {
 	*x = SubscriptionTrace{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[130]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[131]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10977,7 +11096,7 @@ func (x *SubscriptionTrace) String() string {
 func (*SubscriptionTrace) ProtoMessage() {}
 
 func (x *SubscriptionTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[130]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[131]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10990,7 +11109,7 @@ func (x *SubscriptionTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionTrace.ProtoReflect.Descriptor instead.
 func (*SubscriptionTrace) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{130}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{131}
 }
 
 func (x *SubscriptionTrace) GetName() string {
@@ -11027,7 +11146,7 @@ type TraceWait struct {
 
 func (x *TraceWait) Reset() {
 	*x = TraceWait{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[131]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[132]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11039,7 +11158,7 @@ func (x *TraceWait) String() string {
 func (*TraceWait) ProtoMessage() {}
 
 func (x *TraceWait) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[131]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[132]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11052,7 +11171,7 @@ func (x *TraceWait) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceWait.ProtoReflect.Descriptor instead.
 func (*TraceWait) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{131}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{132}
 }
 
 func (x *TraceWait) GetReason() WaitReason {
@@ -11100,7 +11219,7 @@ type TracedAttempt struct {
 
 func (x *TracedAttempt) Reset() {
 	*x = TracedAttempt{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[132]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[133]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11112,7 +11231,7 @@ func (x *TracedAttempt) String() string {
 func (*TracedAttempt) ProtoMessage() {}
 
 func (x *TracedAttempt) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[132]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[133]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11125,7 +11244,7 @@ func (x *TracedAttempt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedAttempt.ProtoReflect.Descriptor instead.
 func (*TracedAttempt) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{132}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{133}
 }
 
 func (x *TracedAttempt) GetAtMs() int64 {
@@ -11154,7 +11273,7 @@ type TracedHolder struct {
 
 func (x *TracedHolder) Reset() {
 	*x = TracedHolder{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[133]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[134]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11166,7 +11285,7 @@ func (x *TracedHolder) String() string {
 func (*TracedHolder) ProtoMessage() {}
 
 func (x *TracedHolder) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[133]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[134]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11179,7 +11298,7 @@ func (x *TracedHolder) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedHolder.ProtoReflect.Descriptor instead.
 func (*TracedHolder) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{133}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{134}
 }
 
 func (x *TracedHolder) GetSessionId() string {
@@ -11222,7 +11341,7 @@ type TracedDeadLetter struct {
 
 func (x *TracedDeadLetter) Reset() {
 	*x = TracedDeadLetter{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[134]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[135]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11234,7 +11353,7 @@ func (x *TracedDeadLetter) String() string {
 func (*TracedDeadLetter) ProtoMessage() {}
 
 func (x *TracedDeadLetter) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[134]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[135]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11247,7 +11366,7 @@ func (x *TracedDeadLetter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedDeadLetter.ProtoReflect.Descriptor instead.
 func (*TracedDeadLetter) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{134}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{135}
 }
 
 func (x *TracedDeadLetter) GetTopic() string {
@@ -11299,7 +11418,7 @@ type DeliveryTrace struct {
 
 func (x *DeliveryTrace) Reset() {
 	*x = DeliveryTrace{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[135]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[136]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11311,7 +11430,7 @@ func (x *DeliveryTrace) String() string {
 func (*DeliveryTrace) ProtoMessage() {}
 
 func (x *DeliveryTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[135]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[136]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11324,7 +11443,7 @@ func (x *DeliveryTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeliveryTrace.ProtoReflect.Descriptor instead.
 func (*DeliveryTrace) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{135}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{136}
 }
 
 func (x *DeliveryTrace) GetOffset() uint64 {
@@ -11428,7 +11547,7 @@ type GetStatisticsRequest struct {
 
 func (x *GetStatisticsRequest) Reset() {
 	*x = GetStatisticsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[136]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[137]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11440,7 +11559,7 @@ func (x *GetStatisticsRequest) String() string {
 func (*GetStatisticsRequest) ProtoMessage() {}
 
 func (x *GetStatisticsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[136]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[137]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11453,7 +11572,7 @@ func (x *GetStatisticsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsRequest.ProtoReflect.Descriptor instead.
 func (*GetStatisticsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{136}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{137}
 }
 
 func (x *GetStatisticsRequest) GetTopics() []string {
@@ -11481,7 +11600,7 @@ type LatencyHistogram struct {
 
 func (x *LatencyHistogram) Reset() {
 	*x = LatencyHistogram{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[137]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[138]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11493,7 +11612,7 @@ func (x *LatencyHistogram) String() string {
 func (*LatencyHistogram) ProtoMessage() {}
 
 func (x *LatencyHistogram) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[137]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[138]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11506,7 +11625,7 @@ func (x *LatencyHistogram) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LatencyHistogram.ProtoReflect.Descriptor instead.
 func (*LatencyHistogram) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{137}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{138}
 }
 
 func (x *LatencyHistogram) GetBoundsSeconds() []float64 {
@@ -11553,7 +11672,7 @@ type NodeStatistics struct {
 
 func (x *NodeStatistics) Reset() {
 	*x = NodeStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[138]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[139]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11565,7 +11684,7 @@ func (x *NodeStatistics) String() string {
 func (*NodeStatistics) ProtoMessage() {}
 
 func (x *NodeStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[138]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[139]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11578,7 +11697,7 @@ func (x *NodeStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatistics.ProtoReflect.Descriptor instead.
 func (*NodeStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{138}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{139}
 }
 
 func (x *NodeStatistics) GetNodeId() uint64 {
@@ -11698,7 +11817,7 @@ type ProtocolStatistics struct {
 
 func (x *ProtocolStatistics) Reset() {
 	*x = ProtocolStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[139]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[140]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11710,7 +11829,7 @@ func (x *ProtocolStatistics) String() string {
 func (*ProtocolStatistics) ProtoMessage() {}
 
 func (x *ProtocolStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[139]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[140]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11723,7 +11842,7 @@ func (x *ProtocolStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProtocolStatistics.ProtoReflect.Descriptor instead.
 func (*ProtocolStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{139}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{140}
 }
 
 func (x *ProtocolStatistics) GetProtocol() string {
@@ -11764,7 +11883,7 @@ type UnreachableNode struct {
 
 func (x *UnreachableNode) Reset() {
 	*x = UnreachableNode{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[140]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[141]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11776,7 +11895,7 @@ func (x *UnreachableNode) String() string {
 func (*UnreachableNode) ProtoMessage() {}
 
 func (x *UnreachableNode) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[140]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[141]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11789,7 +11908,7 @@ func (x *UnreachableNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnreachableNode.ProtoReflect.Descriptor instead.
 func (*UnreachableNode) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{140}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{141}
 }
 
 func (x *UnreachableNode) GetNodeId() uint64 {
@@ -11829,7 +11948,7 @@ type TopicStatistics struct {
 
 func (x *TopicStatistics) Reset() {
 	*x = TopicStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[141]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[142]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11841,7 +11960,7 @@ func (x *TopicStatistics) String() string {
 func (*TopicStatistics) ProtoMessage() {}
 
 func (x *TopicStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[141]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[142]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11854,7 +11973,7 @@ func (x *TopicStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicStatistics.ProtoReflect.Descriptor instead.
 func (*TopicStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{141}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{142}
 }
 
 func (x *TopicStatistics) GetName() string {
@@ -12000,13 +12119,14 @@ type SubscriptionStatistics struct {
 	Controls                *DeliveryControls      `protobuf:"bytes,54,opt,name=controls,proto3,oneof" json:"controls,omitempty"`
 	OldestLeaseMs           int64                  `protobuf:"varint,55,opt,name=oldest_lease_ms,json=oldestLeaseMs,proto3" json:"oldest_lease_ms,omitempty"`
 	StoppedPartitions       uint32                 `protobuf:"varint,56,opt,name=stopped_partitions,json=stoppedPartitions,proto3" json:"stopped_partitions,omitempty"`
+	BlockingRecord          *BlockingRecord        `protobuf:"bytes,57,opt,name=blocking_record,json=blockingRecord,proto3,oneof" json:"blocking_record,omitempty"`
 	unknownFields           protoimpl.UnknownFields
 	sizeCache               protoimpl.SizeCache
 }
 
 func (x *SubscriptionStatistics) Reset() {
 	*x = SubscriptionStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[142]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[143]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -12018,7 +12138,7 @@ func (x *SubscriptionStatistics) String() string {
 func (*SubscriptionStatistics) ProtoMessage() {}
 
 func (x *SubscriptionStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[142]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[143]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -12031,7 +12151,7 @@ func (x *SubscriptionStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionStatistics.ProtoReflect.Descriptor instead.
 func (*SubscriptionStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{142}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{143}
 }
 
 func (x *SubscriptionStatistics) GetTopic() string {
@@ -12286,6 +12406,13 @@ func (x *SubscriptionStatistics) GetStoppedPartitions() uint32 {
 	return 0
 }
 
+func (x *SubscriptionStatistics) GetBlockingRecord() *BlockingRecord {
+	if x != nil {
+		return x.BlockingRecord
+	}
+	return nil
+}
+
 type StatisticsTotals struct {
 	state                     protoimpl.MessageState `protogen:"open.v1"`
 	Topics                    uint32                 `protobuf:"varint,1,opt,name=topics,proto3" json:"topics,omitempty"`
@@ -12306,7 +12433,7 @@ type StatisticsTotals struct {
 
 func (x *StatisticsTotals) Reset() {
 	*x = StatisticsTotals{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[143]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[144]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -12318,7 +12445,7 @@ func (x *StatisticsTotals) String() string {
 func (*StatisticsTotals) ProtoMessage() {}
 
 func (x *StatisticsTotals) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[143]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[144]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -12331,7 +12458,7 @@ func (x *StatisticsTotals) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatisticsTotals.ProtoReflect.Descriptor instead.
 func (*StatisticsTotals) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{143}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{144}
 }
 
 func (x *StatisticsTotals) GetTopics() uint32 {
@@ -12435,7 +12562,7 @@ type GetStatisticsResponse struct {
 
 func (x *GetStatisticsResponse) Reset() {
 	*x = GetStatisticsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[144]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[145]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -12447,7 +12574,7 @@ func (x *GetStatisticsResponse) String() string {
 func (*GetStatisticsResponse) ProtoMessage() {}
 
 func (x *GetStatisticsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[144]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[145]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -12460,7 +12587,7 @@ func (x *GetStatisticsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsResponse.ProtoReflect.Descriptor instead.
 func (*GetStatisticsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{144}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{145}
 }
 
 func (x *GetStatisticsResponse) GetNodes() []*NodeStatistics {
@@ -12539,7 +12666,7 @@ type GetStatisticsHistoryRequest struct {
 
 func (x *GetStatisticsHistoryRequest) Reset() {
 	*x = GetStatisticsHistoryRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[145]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[146]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -12551,7 +12678,7 @@ func (x *GetStatisticsHistoryRequest) String() string {
 func (*GetStatisticsHistoryRequest) ProtoMessage() {}
 
 func (x *GetStatisticsHistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[145]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[146]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -12564,7 +12691,7 @@ func (x *GetStatisticsHistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsHistoryRequest.ProtoReflect.Descriptor instead.
 func (*GetStatisticsHistoryRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{145}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{146}
 }
 
 func (x *GetStatisticsHistoryRequest) GetRangeMs() int64 {
@@ -12615,7 +12742,7 @@ type GetStatisticsHistoryResponse struct {
 
 func (x *GetStatisticsHistoryResponse) Reset() {
 	*x = GetStatisticsHistoryResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[146]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[147]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -12627,7 +12754,7 @@ func (x *GetStatisticsHistoryResponse) String() string {
 func (*GetStatisticsHistoryResponse) ProtoMessage() {}
 
 func (x *GetStatisticsHistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[146]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[147]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -12640,7 +12767,7 @@ func (x *GetStatisticsHistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsHistoryResponse.ProtoReflect.Descriptor instead.
 func (*GetStatisticsHistoryResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{146}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{147}
 }
 
 func (x *GetStatisticsHistoryResponse) GetStartMs() int64 {
@@ -12688,7 +12815,7 @@ type StatisticsSeries struct {
 
 func (x *StatisticsSeries) Reset() {
 	*x = StatisticsSeries{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[147]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[148]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -12700,7 +12827,7 @@ func (x *StatisticsSeries) String() string {
 func (*StatisticsSeries) ProtoMessage() {}
 
 func (x *StatisticsSeries) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[147]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[148]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -12713,7 +12840,7 @@ func (x *StatisticsSeries) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatisticsSeries.ProtoReflect.Descriptor instead.
 func (*StatisticsSeries) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{147}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{148}
 }
 
 func (x *StatisticsSeries) GetName() string {
@@ -13017,7 +13144,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"partitions\x12\x18\n" +
 	"\arefresh\x18\x05 \x01(\bR\arefresh\x12!\n" +
 	"\faccept_stale\x18\x06 \x01(\bR\vacceptStaleB\x12\n" +
-	"\x10_subscription_id\"\xd6\x06\n" +
+	"\x10_subscription_id\"\xb4\a\n" +
 	"\x15SubscriptionPartition\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x1b\n" +
 	"\tack_floor\x18\x02 \x01(\x04R\backFloor\x12'\n" +
@@ -13040,11 +13167,22 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x1dattempt_limit_dropped_records\x18\x0e \x01(\x04R\x1aattemptLimitDroppedRecords\x12X\n" +
 	"\x14blocking_transaction\x18\x0f \x01(\v2 .quorumq.v1.PartitionTransactionH\x01R\x13blockingTransaction\x88\x01\x01\x129\n" +
 	"\aaccount\x18\x10 \x01(\v2\x1a.quorumq.v1.MessageAccountH\x02R\aaccount\x88\x01\x01\x12\"\n" +
-	"\rhas_no_offset\x18\x11 \x01(\bR\vhasNoOffsetB\b\n" +
+	"\rhas_no_offset\x18\x11 \x01(\bR\vhasNoOffset\x12H\n" +
+	"\x0fblocking_record\x18\x12 \x01(\v2\x1a.quorumq.v1.BlockingRecordH\x03R\x0eblockingRecord\x88\x01\x01B\b\n" +
 	"\x06_errorB\x17\n" +
 	"\x15_blocking_transactionB\n" +
 	"\n" +
-	"\b_account\"\xea\x01\n" +
+	"\b_accountB\x12\n" +
+	"\x10_blocking_record\"\xb6\x02\n" +
+	"\x0eBlockingRecord\x12\x1c\n" +
+	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x16\n" +
+	"\x06offset\x18\x02 \x01(\x04R\x06offset\x12'\n" +
+	"\x0ffailed_attempts\x18\x03 \x01(\rR\x0efailedAttempts\x12+\n" +
+	"\x12first_failed_at_ms\x18\x04 \x01(\x03R\x0ffirstFailedAtMs\x12)\n" +
+	"\x11last_failed_at_ms\x18\x05 \x01(\x03R\x0elastFailedAtMs\x12\x16\n" +
+	"\x06reason\x18\x06 \x01(\tR\x06reason\x12\x1e\n" +
+	"\vis_given_up\x18\a \x01(\bR\tisGivenUp\x125\n" +
+	"\x17dead_letter_wait_reason\x18\b \x01(\tR\x14deadLetterWaitReason\"\xea\x01\n" +
 	"\x1cDescribeSubscriptionResponse\x12@\n" +
 	"\fsubscription\x18\x01 \x01(\v2\x1c.quorumq.v1.SubscriptionInfoR\fsubscription\x12A\n" +
 	"\n" +
@@ -13456,7 +13594,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\a_reason\"F\n" +
 	"\x0fRedriveResponse\x123\n" +
 	"\toperation\x18\x01 \x01(\v2\x15.quorumq.v1.OperationR\toperation\"\x13\n" +
-	"\x11GetClusterRequest\"\xd3\x02\n" +
+	"\x11GetClusterRequest\"\xb1\x03\n" +
 	"\aProblem\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x127\n" +
 	"\bseverity\x18\x02 \x01(\x0e2\x1b.quorumq.v1.ProblemSeverityR\bseverity\x12\x18\n" +
@@ -13469,7 +13607,9 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x06mirror\x18\t \x01(\tR\x06mirror\x12!\n" +
 	"\foperation_id\x18\n" +
 	" \x01(\tR\voperationId\x12%\n" +
-	"\x0etransaction_id\x18\v \x01(\tR\rtransactionId\"\xef\x0f\n" +
+	"\x0etransaction_id\x18\v \x01(\tR\rtransactionId\x12H\n" +
+	"\x0fblocking_record\x18\f \x01(\v2\x1a.quorumq.v1.BlockingRecordH\x00R\x0eblockingRecord\x88\x01\x01B\x12\n" +
+	"\x10_blocking_record\"\xef\x0f\n" +
 	"\bNodeInfo\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\tR\vincarnation\x12+\n" +
@@ -13935,7 +14075,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\fremote_bytes\x18\x0e \x01(\x04R\vremoteBytes\x12)\n" +
 	"\x0eappended_per_s\x18\x0f \x01(\x01H\x01R\fappendedPerS\x88\x01\x01B\x17\n" +
 	"\x15_blocking_transactionB\x11\n" +
-	"\x0f_appended_per_s\"\x99\r\n" +
+	"\x0f_appended_per_s\"\xf7\r\n" +
 	"\x16SubscriptionStatistics\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x120\n" +
@@ -13976,12 +14116,14 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x0ehas_no_offsets\x185 \x01(\bR\fhasNoOffsets\x12=\n" +
 	"\bcontrols\x186 \x01(\v2\x1c.quorumq.v1.DeliveryControlsH\x04R\bcontrols\x88\x01\x01\x12&\n" +
 	"\x0foldest_lease_ms\x187 \x01(\x03R\roldestLeaseMs\x12-\n" +
-	"\x12stopped_partitions\x188 \x01(\rR\x11stoppedPartitionsB\x1a\n" +
+	"\x12stopped_partitions\x188 \x01(\rR\x11stoppedPartitions\x12H\n" +
+	"\x0fblocking_record\x189 \x01(\v2\x1a.quorumq.v1.BlockingRecordH\x05R\x0eblockingRecord\x88\x01\x01B\x1a\n" +
 	"\x18_dead_letter_wait_reasonB\x11\n" +
 	"\x0f_received_per_sB\x15\n" +
 	"\x13_acknowledged_per_sB\v\n" +
 	"\t_known_asB\v\n" +
-	"\t_controls\"\x89\x04\n" +
+	"\t_controlsB\x12\n" +
+	"\x10_blocking_record\"\x89\x04\n" +
 	"\x10StatisticsTotals\x12\x16\n" +
 	"\x06topics\x18\x01 \x01(\rR\x06topics\x12$\n" +
 	"\rsubscriptions\x18\x02 \x01(\rR\rsubscriptions\x12\x1e\n" +
@@ -14110,7 +14252,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x12\x17\n" +
 	"\x13TRACE_STATE_DELETED\x10\v\x12\x17\n" +
 	"\x13TRACE_STATE_ABORTED\x10\f\x12\x18\n" +
-	"\x14TRACE_STATE_PREPARED\x10\r*\xe8\x04\n" +
+	"\x14TRACE_STATE_PREPARED\x10\r*\x8f\x05\n" +
 	"\n" +
 	"WaitReason\x12\x1b\n" +
 	"\x17WAIT_REASON_UNSPECIFIED\x10\x00\x12\x17\n" +
@@ -14133,7 +14275,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x18WAIT_REASON_NOT_SELECTED\x10\x10\x12\x1a\n" +
 	"\x16WAIT_REASON_GROUP_BUSY\x10\x11\x12\x16\n" +
 	"\x12WAIT_REASON_PAUSED\x10\x12\x12\x1c\n" +
-	"\x18WAIT_REASON_RATE_LIMITED\x10\x132\x9c!\n" +
+	"\x18WAIT_REASON_RATE_LIMITED\x10\x13\x12%\n" +
+	"!WAIT_REASON_BEHIND_FAILING_RECORD\x10\x142\x9c!\n" +
 	"\fAdminService\x12N\n" +
 	"\vCreateTopic\x12\x1e.quorumq.v1.CreateTopicRequest\x1a\x1f.quorumq.v1.CreateTopicResponse\x12K\n" +
 	"\n" +
@@ -14208,7 +14351,7 @@ func file_quorumq_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_quorumq_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 15)
-var file_quorumq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 153)
+var file_quorumq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 154)
 var file_quorumq_v1_admin_proto_goTypes = []any{
 	(DedupOverflow)(0),                    // 0: quorumq.v1.DedupOverflow
 	(KeyHash)(0),                          // 1: quorumq.v1.KeyHash
@@ -14250,162 +14393,163 @@ var file_quorumq_v1_admin_proto_goTypes = []any{
 	(*DeleteSubscriptionResponse)(nil),    // 37: quorumq.v1.DeleteSubscriptionResponse
 	(*DescribeSubscriptionRequest)(nil),   // 38: quorumq.v1.DescribeSubscriptionRequest
 	(*SubscriptionPartition)(nil),         // 39: quorumq.v1.SubscriptionPartition
-	(*DescribeSubscriptionResponse)(nil),  // 40: quorumq.v1.DescribeSubscriptionResponse
-	(*ListSubscriptionsRequest)(nil),      // 41: quorumq.v1.ListSubscriptionsRequest
-	(*ListSubscriptionsResponse)(nil),     // 42: quorumq.v1.ListSubscriptionsResponse
-	(*ConsumerGroupInfo)(nil),             // 43: quorumq.v1.ConsumerGroupInfo
-	(*ConsumerGroupMember)(nil),           // 44: quorumq.v1.ConsumerGroupMember
-	(*ConsumerGroupAssignment)(nil),       // 45: quorumq.v1.ConsumerGroupAssignment
-	(*ConsumerGroupTopic)(nil),            // 46: quorumq.v1.ConsumerGroupTopic
-	(*ListConsumerGroupsRequest)(nil),     // 47: quorumq.v1.ListConsumerGroupsRequest
-	(*ListConsumerGroupsResponse)(nil),    // 48: quorumq.v1.ListConsumerGroupsResponse
-	(*DeleteConsumerGroupRequest)(nil),    // 49: quorumq.v1.DeleteConsumerGroupRequest
-	(*DeleteConsumerGroupResponse)(nil),   // 50: quorumq.v1.DeleteConsumerGroupResponse
-	(*DescribeConsumerGroupRequest)(nil),  // 51: quorumq.v1.DescribeConsumerGroupRequest
-	(*DescribeConsumerGroupResponse)(nil), // 52: quorumq.v1.DescribeConsumerGroupResponse
-	(*GetMetadataRequest)(nil),            // 53: quorumq.v1.GetMetadataRequest
-	(*NodeEndpoint)(nil),                  // 54: quorumq.v1.NodeEndpoint
-	(*PartitionMetadata)(nil),             // 55: quorumq.v1.PartitionMetadata
-	(*TopicMetadata)(nil),                 // 56: quorumq.v1.TopicMetadata
-	(*GetMetadataResponse)(nil),           // 57: quorumq.v1.GetMetadataResponse
-	(*OffsetQuery)(nil),                   // 58: quorumq.v1.OffsetQuery
-	(*ListOffsetsRequest)(nil),            // 59: quorumq.v1.ListOffsetsRequest
-	(*OffsetResult)(nil),                  // 60: quorumq.v1.OffsetResult
-	(*ListOffsetsResponse)(nil),           // 61: quorumq.v1.ListOffsetsResponse
-	(*GetRecordRequest)(nil),              // 62: quorumq.v1.GetRecordRequest
-	(*GetRecordResponse)(nil),             // 63: quorumq.v1.GetRecordResponse
-	(*PartitionOffset)(nil),               // 64: quorumq.v1.PartitionOffset
-	(*DeleteRecordsRequest)(nil),          // 65: quorumq.v1.DeleteRecordsRequest
-	(*DeleteRecordsResponse)(nil),         // 66: quorumq.v1.DeleteRecordsResponse
-	(*ListProducersRequest)(nil),          // 67: quorumq.v1.ListProducersRequest
-	(*ProducerInfo)(nil),                  // 68: quorumq.v1.ProducerInfo
-	(*ListProducersResponse)(nil),         // 69: quorumq.v1.ListProducersResponse
-	(*ListLeasesRequest)(nil),             // 70: quorumq.v1.ListLeasesRequest
-	(*LeaseInfo)(nil),                     // 71: quorumq.v1.LeaseInfo
-	(*ListLeasesResponse)(nil),            // 72: quorumq.v1.ListLeasesResponse
-	(*LeaseToRelease)(nil),                // 73: quorumq.v1.LeaseToRelease
-	(*ReleaseLeasesRequest)(nil),          // 74: quorumq.v1.ReleaseLeasesRequest
-	(*ReleaseLeasesResponse)(nil),         // 75: quorumq.v1.ReleaseLeasesResponse
-	(*ListSessionsRequest)(nil),           // 76: quorumq.v1.ListSessionsRequest
-	(*SessionInfo)(nil),                   // 77: quorumq.v1.SessionInfo
-	(*ListSessionsResponse)(nil),          // 78: quorumq.v1.ListSessionsResponse
-	(*KickSessionRequest)(nil),            // 79: quorumq.v1.KickSessionRequest
-	(*KickSessionResponse)(nil),           // 80: quorumq.v1.KickSessionResponse
-	(*SeekPartition)(nil),                 // 81: quorumq.v1.SeekPartition
-	(*SeekRequest)(nil),                   // 82: quorumq.v1.SeekRequest
-	(*SeekResponse)(nil),                  // 83: quorumq.v1.SeekResponse
-	(*PurgeRequest)(nil),                  // 84: quorumq.v1.PurgeRequest
-	(*PurgeResponse)(nil),                 // 85: quorumq.v1.PurgeResponse
-	(*BrowseRecordsRequest)(nil),          // 86: quorumq.v1.BrowseRecordsRequest
-	(*BrowsedRecord)(nil),                 // 87: quorumq.v1.BrowsedRecord
-	(*BrowseRecordsResponse)(nil),         // 88: quorumq.v1.BrowseRecordsResponse
-	(*RecordSearch)(nil),                  // 89: quorumq.v1.RecordSearch
-	(*RecordToCancel)(nil),                // 90: quorumq.v1.RecordToCancel
-	(*CancelRecordsRequest)(nil),          // 91: quorumq.v1.CancelRecordsRequest
-	(*CancelResult)(nil),                  // 92: quorumq.v1.CancelResult
-	(*CancelRecordsResponse)(nil),         // 93: quorumq.v1.CancelRecordsResponse
-	(*RedriveRequest)(nil),                // 94: quorumq.v1.RedriveRequest
-	(*RedriveSelection)(nil),              // 95: quorumq.v1.RedriveSelection
-	(*RedriveResponse)(nil),               // 96: quorumq.v1.RedriveResponse
-	(*GetClusterRequest)(nil),             // 97: quorumq.v1.GetClusterRequest
-	(*Problem)(nil),                       // 98: quorumq.v1.Problem
-	(*NodeInfo)(nil),                      // 99: quorumq.v1.NodeInfo
-	(*PortExposure)(nil),                  // 100: quorumq.v1.PortExposure
-	(*EncryptionInfo)(nil),                // 101: quorumq.v1.EncryptionInfo
-	(*SetAsideDirectory)(nil),             // 102: quorumq.v1.SetAsideDirectory
-	(*DeleteSetAsideRequest)(nil),         // 103: quorumq.v1.DeleteSetAsideRequest
-	(*DeleteSetAsideResponse)(nil),        // 104: quorumq.v1.DeleteSetAsideResponse
-	(*TransferProgress)(nil),              // 105: quorumq.v1.TransferProgress
-	(*TransferInfo)(nil),                  // 106: quorumq.v1.TransferInfo
-	(*NodeTransfers)(nil),                 // 107: quorumq.v1.NodeTransfers
-	(*SetTransferLimitRequest)(nil),       // 108: quorumq.v1.SetTransferLimitRequest
-	(*SetTransferLimitResponse)(nil),      // 109: quorumq.v1.SetTransferLimitResponse
-	(*OwnRemoteStoreRequest)(nil),         // 110: quorumq.v1.OwnRemoteStoreRequest
-	(*OwnRemoteStoreResponse)(nil),        // 111: quorumq.v1.OwnRemoteStoreResponse
-	(*WorkerInfo)(nil),                    // 112: quorumq.v1.WorkerInfo
-	(*FeatureInfo)(nil),                   // 113: quorumq.v1.FeatureInfo
-	(*ClusterCounts)(nil),                 // 114: quorumq.v1.ClusterCounts
-	(*GetClusterResponse)(nil),            // 115: quorumq.v1.GetClusterResponse
-	(*AddNodeRequest)(nil),                // 116: quorumq.v1.AddNodeRequest
-	(*AddNodeResponse)(nil),               // 117: quorumq.v1.AddNodeResponse
-	(*DrainNodeRequest)(nil),              // 118: quorumq.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),             // 119: quorumq.v1.DrainNodeResponse
-	(*RemoveNodeRequest)(nil),             // 120: quorumq.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),            // 121: quorumq.v1.RemoveNodeResponse
-	(*MoveReplicaRequest)(nil),            // 122: quorumq.v1.MoveReplicaRequest
-	(*MoveReplicaResponse)(nil),           // 123: quorumq.v1.MoveReplicaResponse
-	(*TransferLeaderRequest)(nil),         // 124: quorumq.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil),        // 125: quorumq.v1.TransferLeaderResponse
-	(*RecoverPartitionRequest)(nil),       // 126: quorumq.v1.RecoverPartitionRequest
-	(*RecoverPartitionResponse)(nil),      // 127: quorumq.v1.RecoverPartitionResponse
-	(*Operation)(nil),                     // 128: quorumq.v1.Operation
-	(*GetOperationRequest)(nil),           // 129: quorumq.v1.GetOperationRequest
-	(*GetOperationResponse)(nil),          // 130: quorumq.v1.GetOperationResponse
-	(*CancelOperationRequest)(nil),        // 131: quorumq.v1.CancelOperationRequest
-	(*CancelOperationResponse)(nil),       // 132: quorumq.v1.CancelOperationResponse
-	(*ListOperationsRequest)(nil),         // 133: quorumq.v1.ListOperationsRequest
-	(*ListOperationsResponse)(nil),        // 134: quorumq.v1.ListOperationsResponse
-	(*ScannedRange)(nil),                  // 135: quorumq.v1.ScannedRange
-	(*SummarizeDeadLettersRequest)(nil),   // 136: quorumq.v1.SummarizeDeadLettersRequest
-	(*DeadLetterGroup)(nil),               // 137: quorumq.v1.DeadLetterGroup
-	(*SummarizeDeadLettersResponse)(nil),  // 138: quorumq.v1.SummarizeDeadLettersResponse
-	(*ListedDeadLetter)(nil),              // 139: quorumq.v1.ListedDeadLetter
-	(*TraceRecordRequest)(nil),            // 140: quorumq.v1.TraceRecordRequest
-	(*TraceRecordResponse)(nil),           // 141: quorumq.v1.TraceRecordResponse
-	(*RecordTrace)(nil),                   // 142: quorumq.v1.RecordTrace
-	(*TracedProducer)(nil),                // 143: quorumq.v1.TracedProducer
-	(*RecordOrigin)(nil),                  // 144: quorumq.v1.RecordOrigin
-	(*SubscriptionTrace)(nil),             // 145: quorumq.v1.SubscriptionTrace
-	(*TraceWait)(nil),                     // 146: quorumq.v1.TraceWait
-	(*TracedAttempt)(nil),                 // 147: quorumq.v1.TracedAttempt
-	(*TracedHolder)(nil),                  // 148: quorumq.v1.TracedHolder
-	(*TracedDeadLetter)(nil),              // 149: quorumq.v1.TracedDeadLetter
-	(*DeliveryTrace)(nil),                 // 150: quorumq.v1.DeliveryTrace
-	(*GetStatisticsRequest)(nil),          // 151: quorumq.v1.GetStatisticsRequest
-	(*LatencyHistogram)(nil),              // 152: quorumq.v1.LatencyHistogram
-	(*NodeStatistics)(nil),                // 153: quorumq.v1.NodeStatistics
-	(*ProtocolStatistics)(nil),            // 154: quorumq.v1.ProtocolStatistics
-	(*UnreachableNode)(nil),               // 155: quorumq.v1.UnreachableNode
-	(*TopicStatistics)(nil),               // 156: quorumq.v1.TopicStatistics
-	(*SubscriptionStatistics)(nil),        // 157: quorumq.v1.SubscriptionStatistics
-	(*StatisticsTotals)(nil),              // 158: quorumq.v1.StatisticsTotals
-	(*GetStatisticsResponse)(nil),         // 159: quorumq.v1.GetStatisticsResponse
-	(*GetStatisticsHistoryRequest)(nil),   // 160: quorumq.v1.GetStatisticsHistoryRequest
-	(*GetStatisticsHistoryResponse)(nil),  // 161: quorumq.v1.GetStatisticsHistoryResponse
-	(*StatisticsSeries)(nil),              // 162: quorumq.v1.StatisticsSeries
-	nil,                                   // 163: quorumq.v1.NodeInfo.ProtocolEndpointsEntry
-	nil,                                   // 164: quorumq.v1.NodeStatistics.CountersEntry
-	nil,                                   // 165: quorumq.v1.NodeStatistics.ErrorsEntry
-	nil,                                   // 166: quorumq.v1.ProtocolStatistics.RequestsEntry
-	nil,                                   // 167: quorumq.v1.ProtocolStatistics.ErrorsEntry
-	(*fieldmaskpb.FieldMask)(nil),         // 168: google.protobuf.FieldMask
-	(*Leader)(nil),                        // 169: quorumq.v1.Leader
-	(*Error)(nil),                         // 170: quorumq.v1.Error
-	(ListOrder)(0),                        // 171: quorumq.v1.ListOrder
-	(*QueueConfig)(nil),                   // 172: quorumq.v1.QueueConfig
-	(*DeliveryControls)(nil),              // 173: quorumq.v1.DeliveryControls
-	(*StartPosition)(nil),                 // 174: quorumq.v1.StartPosition
-	(*MessageAccount)(nil),                // 175: quorumq.v1.MessageAccount
-	(*PartitionGrowth)(nil),               // 176: quorumq.v1.PartitionGrowth
-	(TimeBy)(0),                           // 177: quorumq.v1.TimeBy
-	(*Record)(nil),                        // 178: quorumq.v1.Record
-	(*DeliveryRange)(nil),                 // 179: quorumq.v1.DeliveryRange
-	(*PartitionPosition)(nil),             // 180: quorumq.v1.PartitionPosition
-	(SettlementOutcome)(0),                // 181: quorumq.v1.SettlementOutcome
-	(Feature)(0),                          // 182: quorumq.v1.Feature
-	(Codec)(0),                            // 183: quorumq.v1.Codec
-	(*Limit)(nil),                         // 184: quorumq.v1.Limit
-	(RemovalCause)(0),                     // 185: quorumq.v1.RemovalCause
-	(*ListConnectionsRequest)(nil),        // 186: quorumq.v1.ListConnectionsRequest
-	(*ListConsumersRequest)(nil),          // 187: quorumq.v1.ListConsumersRequest
-	(*DescribeConnectionRequest)(nil),     // 188: quorumq.v1.DescribeConnectionRequest
-	(*CloseConnectionRequest)(nil),        // 189: quorumq.v1.CloseConnectionRequest
-	(*ListEventsRequest)(nil),             // 190: quorumq.v1.ListEventsRequest
-	(*ListConnectionsResponse)(nil),       // 191: quorumq.v1.ListConnectionsResponse
-	(*ListConsumersResponse)(nil),         // 192: quorumq.v1.ListConsumersResponse
-	(*DescribeConnectionResponse)(nil),    // 193: quorumq.v1.DescribeConnectionResponse
-	(*CloseConnectionResponse)(nil),       // 194: quorumq.v1.CloseConnectionResponse
-	(*ListEventsResponse)(nil),            // 195: quorumq.v1.ListEventsResponse
+	(*BlockingRecord)(nil),                // 40: quorumq.v1.BlockingRecord
+	(*DescribeSubscriptionResponse)(nil),  // 41: quorumq.v1.DescribeSubscriptionResponse
+	(*ListSubscriptionsRequest)(nil),      // 42: quorumq.v1.ListSubscriptionsRequest
+	(*ListSubscriptionsResponse)(nil),     // 43: quorumq.v1.ListSubscriptionsResponse
+	(*ConsumerGroupInfo)(nil),             // 44: quorumq.v1.ConsumerGroupInfo
+	(*ConsumerGroupMember)(nil),           // 45: quorumq.v1.ConsumerGroupMember
+	(*ConsumerGroupAssignment)(nil),       // 46: quorumq.v1.ConsumerGroupAssignment
+	(*ConsumerGroupTopic)(nil),            // 47: quorumq.v1.ConsumerGroupTopic
+	(*ListConsumerGroupsRequest)(nil),     // 48: quorumq.v1.ListConsumerGroupsRequest
+	(*ListConsumerGroupsResponse)(nil),    // 49: quorumq.v1.ListConsumerGroupsResponse
+	(*DeleteConsumerGroupRequest)(nil),    // 50: quorumq.v1.DeleteConsumerGroupRequest
+	(*DeleteConsumerGroupResponse)(nil),   // 51: quorumq.v1.DeleteConsumerGroupResponse
+	(*DescribeConsumerGroupRequest)(nil),  // 52: quorumq.v1.DescribeConsumerGroupRequest
+	(*DescribeConsumerGroupResponse)(nil), // 53: quorumq.v1.DescribeConsumerGroupResponse
+	(*GetMetadataRequest)(nil),            // 54: quorumq.v1.GetMetadataRequest
+	(*NodeEndpoint)(nil),                  // 55: quorumq.v1.NodeEndpoint
+	(*PartitionMetadata)(nil),             // 56: quorumq.v1.PartitionMetadata
+	(*TopicMetadata)(nil),                 // 57: quorumq.v1.TopicMetadata
+	(*GetMetadataResponse)(nil),           // 58: quorumq.v1.GetMetadataResponse
+	(*OffsetQuery)(nil),                   // 59: quorumq.v1.OffsetQuery
+	(*ListOffsetsRequest)(nil),            // 60: quorumq.v1.ListOffsetsRequest
+	(*OffsetResult)(nil),                  // 61: quorumq.v1.OffsetResult
+	(*ListOffsetsResponse)(nil),           // 62: quorumq.v1.ListOffsetsResponse
+	(*GetRecordRequest)(nil),              // 63: quorumq.v1.GetRecordRequest
+	(*GetRecordResponse)(nil),             // 64: quorumq.v1.GetRecordResponse
+	(*PartitionOffset)(nil),               // 65: quorumq.v1.PartitionOffset
+	(*DeleteRecordsRequest)(nil),          // 66: quorumq.v1.DeleteRecordsRequest
+	(*DeleteRecordsResponse)(nil),         // 67: quorumq.v1.DeleteRecordsResponse
+	(*ListProducersRequest)(nil),          // 68: quorumq.v1.ListProducersRequest
+	(*ProducerInfo)(nil),                  // 69: quorumq.v1.ProducerInfo
+	(*ListProducersResponse)(nil),         // 70: quorumq.v1.ListProducersResponse
+	(*ListLeasesRequest)(nil),             // 71: quorumq.v1.ListLeasesRequest
+	(*LeaseInfo)(nil),                     // 72: quorumq.v1.LeaseInfo
+	(*ListLeasesResponse)(nil),            // 73: quorumq.v1.ListLeasesResponse
+	(*LeaseToRelease)(nil),                // 74: quorumq.v1.LeaseToRelease
+	(*ReleaseLeasesRequest)(nil),          // 75: quorumq.v1.ReleaseLeasesRequest
+	(*ReleaseLeasesResponse)(nil),         // 76: quorumq.v1.ReleaseLeasesResponse
+	(*ListSessionsRequest)(nil),           // 77: quorumq.v1.ListSessionsRequest
+	(*SessionInfo)(nil),                   // 78: quorumq.v1.SessionInfo
+	(*ListSessionsResponse)(nil),          // 79: quorumq.v1.ListSessionsResponse
+	(*KickSessionRequest)(nil),            // 80: quorumq.v1.KickSessionRequest
+	(*KickSessionResponse)(nil),           // 81: quorumq.v1.KickSessionResponse
+	(*SeekPartition)(nil),                 // 82: quorumq.v1.SeekPartition
+	(*SeekRequest)(nil),                   // 83: quorumq.v1.SeekRequest
+	(*SeekResponse)(nil),                  // 84: quorumq.v1.SeekResponse
+	(*PurgeRequest)(nil),                  // 85: quorumq.v1.PurgeRequest
+	(*PurgeResponse)(nil),                 // 86: quorumq.v1.PurgeResponse
+	(*BrowseRecordsRequest)(nil),          // 87: quorumq.v1.BrowseRecordsRequest
+	(*BrowsedRecord)(nil),                 // 88: quorumq.v1.BrowsedRecord
+	(*BrowseRecordsResponse)(nil),         // 89: quorumq.v1.BrowseRecordsResponse
+	(*RecordSearch)(nil),                  // 90: quorumq.v1.RecordSearch
+	(*RecordToCancel)(nil),                // 91: quorumq.v1.RecordToCancel
+	(*CancelRecordsRequest)(nil),          // 92: quorumq.v1.CancelRecordsRequest
+	(*CancelResult)(nil),                  // 93: quorumq.v1.CancelResult
+	(*CancelRecordsResponse)(nil),         // 94: quorumq.v1.CancelRecordsResponse
+	(*RedriveRequest)(nil),                // 95: quorumq.v1.RedriveRequest
+	(*RedriveSelection)(nil),              // 96: quorumq.v1.RedriveSelection
+	(*RedriveResponse)(nil),               // 97: quorumq.v1.RedriveResponse
+	(*GetClusterRequest)(nil),             // 98: quorumq.v1.GetClusterRequest
+	(*Problem)(nil),                       // 99: quorumq.v1.Problem
+	(*NodeInfo)(nil),                      // 100: quorumq.v1.NodeInfo
+	(*PortExposure)(nil),                  // 101: quorumq.v1.PortExposure
+	(*EncryptionInfo)(nil),                // 102: quorumq.v1.EncryptionInfo
+	(*SetAsideDirectory)(nil),             // 103: quorumq.v1.SetAsideDirectory
+	(*DeleteSetAsideRequest)(nil),         // 104: quorumq.v1.DeleteSetAsideRequest
+	(*DeleteSetAsideResponse)(nil),        // 105: quorumq.v1.DeleteSetAsideResponse
+	(*TransferProgress)(nil),              // 106: quorumq.v1.TransferProgress
+	(*TransferInfo)(nil),                  // 107: quorumq.v1.TransferInfo
+	(*NodeTransfers)(nil),                 // 108: quorumq.v1.NodeTransfers
+	(*SetTransferLimitRequest)(nil),       // 109: quorumq.v1.SetTransferLimitRequest
+	(*SetTransferLimitResponse)(nil),      // 110: quorumq.v1.SetTransferLimitResponse
+	(*OwnRemoteStoreRequest)(nil),         // 111: quorumq.v1.OwnRemoteStoreRequest
+	(*OwnRemoteStoreResponse)(nil),        // 112: quorumq.v1.OwnRemoteStoreResponse
+	(*WorkerInfo)(nil),                    // 113: quorumq.v1.WorkerInfo
+	(*FeatureInfo)(nil),                   // 114: quorumq.v1.FeatureInfo
+	(*ClusterCounts)(nil),                 // 115: quorumq.v1.ClusterCounts
+	(*GetClusterResponse)(nil),            // 116: quorumq.v1.GetClusterResponse
+	(*AddNodeRequest)(nil),                // 117: quorumq.v1.AddNodeRequest
+	(*AddNodeResponse)(nil),               // 118: quorumq.v1.AddNodeResponse
+	(*DrainNodeRequest)(nil),              // 119: quorumq.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),             // 120: quorumq.v1.DrainNodeResponse
+	(*RemoveNodeRequest)(nil),             // 121: quorumq.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),            // 122: quorumq.v1.RemoveNodeResponse
+	(*MoveReplicaRequest)(nil),            // 123: quorumq.v1.MoveReplicaRequest
+	(*MoveReplicaResponse)(nil),           // 124: quorumq.v1.MoveReplicaResponse
+	(*TransferLeaderRequest)(nil),         // 125: quorumq.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil),        // 126: quorumq.v1.TransferLeaderResponse
+	(*RecoverPartitionRequest)(nil),       // 127: quorumq.v1.RecoverPartitionRequest
+	(*RecoverPartitionResponse)(nil),      // 128: quorumq.v1.RecoverPartitionResponse
+	(*Operation)(nil),                     // 129: quorumq.v1.Operation
+	(*GetOperationRequest)(nil),           // 130: quorumq.v1.GetOperationRequest
+	(*GetOperationResponse)(nil),          // 131: quorumq.v1.GetOperationResponse
+	(*CancelOperationRequest)(nil),        // 132: quorumq.v1.CancelOperationRequest
+	(*CancelOperationResponse)(nil),       // 133: quorumq.v1.CancelOperationResponse
+	(*ListOperationsRequest)(nil),         // 134: quorumq.v1.ListOperationsRequest
+	(*ListOperationsResponse)(nil),        // 135: quorumq.v1.ListOperationsResponse
+	(*ScannedRange)(nil),                  // 136: quorumq.v1.ScannedRange
+	(*SummarizeDeadLettersRequest)(nil),   // 137: quorumq.v1.SummarizeDeadLettersRequest
+	(*DeadLetterGroup)(nil),               // 138: quorumq.v1.DeadLetterGroup
+	(*SummarizeDeadLettersResponse)(nil),  // 139: quorumq.v1.SummarizeDeadLettersResponse
+	(*ListedDeadLetter)(nil),              // 140: quorumq.v1.ListedDeadLetter
+	(*TraceRecordRequest)(nil),            // 141: quorumq.v1.TraceRecordRequest
+	(*TraceRecordResponse)(nil),           // 142: quorumq.v1.TraceRecordResponse
+	(*RecordTrace)(nil),                   // 143: quorumq.v1.RecordTrace
+	(*TracedProducer)(nil),                // 144: quorumq.v1.TracedProducer
+	(*RecordOrigin)(nil),                  // 145: quorumq.v1.RecordOrigin
+	(*SubscriptionTrace)(nil),             // 146: quorumq.v1.SubscriptionTrace
+	(*TraceWait)(nil),                     // 147: quorumq.v1.TraceWait
+	(*TracedAttempt)(nil),                 // 148: quorumq.v1.TracedAttempt
+	(*TracedHolder)(nil),                  // 149: quorumq.v1.TracedHolder
+	(*TracedDeadLetter)(nil),              // 150: quorumq.v1.TracedDeadLetter
+	(*DeliveryTrace)(nil),                 // 151: quorumq.v1.DeliveryTrace
+	(*GetStatisticsRequest)(nil),          // 152: quorumq.v1.GetStatisticsRequest
+	(*LatencyHistogram)(nil),              // 153: quorumq.v1.LatencyHistogram
+	(*NodeStatistics)(nil),                // 154: quorumq.v1.NodeStatistics
+	(*ProtocolStatistics)(nil),            // 155: quorumq.v1.ProtocolStatistics
+	(*UnreachableNode)(nil),               // 156: quorumq.v1.UnreachableNode
+	(*TopicStatistics)(nil),               // 157: quorumq.v1.TopicStatistics
+	(*SubscriptionStatistics)(nil),        // 158: quorumq.v1.SubscriptionStatistics
+	(*StatisticsTotals)(nil),              // 159: quorumq.v1.StatisticsTotals
+	(*GetStatisticsResponse)(nil),         // 160: quorumq.v1.GetStatisticsResponse
+	(*GetStatisticsHistoryRequest)(nil),   // 161: quorumq.v1.GetStatisticsHistoryRequest
+	(*GetStatisticsHistoryResponse)(nil),  // 162: quorumq.v1.GetStatisticsHistoryResponse
+	(*StatisticsSeries)(nil),              // 163: quorumq.v1.StatisticsSeries
+	nil,                                   // 164: quorumq.v1.NodeInfo.ProtocolEndpointsEntry
+	nil,                                   // 165: quorumq.v1.NodeStatistics.CountersEntry
+	nil,                                   // 166: quorumq.v1.NodeStatistics.ErrorsEntry
+	nil,                                   // 167: quorumq.v1.ProtocolStatistics.RequestsEntry
+	nil,                                   // 168: quorumq.v1.ProtocolStatistics.ErrorsEntry
+	(*fieldmaskpb.FieldMask)(nil),         // 169: google.protobuf.FieldMask
+	(*Leader)(nil),                        // 170: quorumq.v1.Leader
+	(*Error)(nil),                         // 171: quorumq.v1.Error
+	(ListOrder)(0),                        // 172: quorumq.v1.ListOrder
+	(*QueueConfig)(nil),                   // 173: quorumq.v1.QueueConfig
+	(*DeliveryControls)(nil),              // 174: quorumq.v1.DeliveryControls
+	(*StartPosition)(nil),                 // 175: quorumq.v1.StartPosition
+	(*MessageAccount)(nil),                // 176: quorumq.v1.MessageAccount
+	(*PartitionGrowth)(nil),               // 177: quorumq.v1.PartitionGrowth
+	(TimeBy)(0),                           // 178: quorumq.v1.TimeBy
+	(*Record)(nil),                        // 179: quorumq.v1.Record
+	(*DeliveryRange)(nil),                 // 180: quorumq.v1.DeliveryRange
+	(*PartitionPosition)(nil),             // 181: quorumq.v1.PartitionPosition
+	(SettlementOutcome)(0),                // 182: quorumq.v1.SettlementOutcome
+	(Feature)(0),                          // 183: quorumq.v1.Feature
+	(Codec)(0),                            // 184: quorumq.v1.Codec
+	(*Limit)(nil),                         // 185: quorumq.v1.Limit
+	(RemovalCause)(0),                     // 186: quorumq.v1.RemovalCause
+	(*ListConnectionsRequest)(nil),        // 187: quorumq.v1.ListConnectionsRequest
+	(*ListConsumersRequest)(nil),          // 188: quorumq.v1.ListConsumersRequest
+	(*DescribeConnectionRequest)(nil),     // 189: quorumq.v1.DescribeConnectionRequest
+	(*CloseConnectionRequest)(nil),        // 190: quorumq.v1.CloseConnectionRequest
+	(*ListEventsRequest)(nil),             // 191: quorumq.v1.ListEventsRequest
+	(*ListConnectionsResponse)(nil),       // 192: quorumq.v1.ListConnectionsResponse
+	(*ListConsumersResponse)(nil),         // 193: quorumq.v1.ListConsumersResponse
+	(*DescribeConnectionResponse)(nil),    // 194: quorumq.v1.DescribeConnectionResponse
+	(*CloseConnectionResponse)(nil),       // 195: quorumq.v1.CloseConnectionResponse
+	(*ListEventsResponse)(nil),            // 196: quorumq.v1.ListEventsResponse
 }
 var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	0,   // 0: quorumq.v1.TopicConfig.dedup_overflow:type_name -> quorumq.v1.DedupOverflow
@@ -14415,267 +14559,270 @@ var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	15,  // 4: quorumq.v1.CreateTopicRequest.config:type_name -> quorumq.v1.TopicConfig
 	16,  // 5: quorumq.v1.CreateTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
 	15,  // 6: quorumq.v1.AlterTopicRequest.config:type_name -> quorumq.v1.TopicConfig
-	168, // 7: quorumq.v1.AlterTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
+	169, // 7: quorumq.v1.AlterTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
 	16,  // 8: quorumq.v1.AlterTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
 	3,   // 9: quorumq.v1.ReplicaInfo.role:type_name -> quorumq.v1.ReplicaRole
-	169, // 10: quorumq.v1.PartitionDescription.leader:type_name -> quorumq.v1.Leader
+	170, // 10: quorumq.v1.PartitionDescription.leader:type_name -> quorumq.v1.Leader
 	24,  // 11: quorumq.v1.PartitionDescription.replicas:type_name -> quorumq.v1.ReplicaInfo
-	170, // 12: quorumq.v1.PartitionDescription.error:type_name -> quorumq.v1.Error
+	171, // 12: quorumq.v1.PartitionDescription.error:type_name -> quorumq.v1.Error
 	26,  // 13: quorumq.v1.PartitionDescription.open_transactions:type_name -> quorumq.v1.PartitionTransaction
 	16,  // 14: quorumq.v1.DescribeTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
 	25,  // 15: quorumq.v1.DescribeTopicResponse.partitions:type_name -> quorumq.v1.PartitionDescription
 	2,   // 16: quorumq.v1.ListTopicsRequest.placement:type_name -> quorumq.v1.Placement
-	171, // 17: quorumq.v1.ListTopicsRequest.order:type_name -> quorumq.v1.ListOrder
+	172, // 17: quorumq.v1.ListTopicsRequest.order:type_name -> quorumq.v1.ListOrder
 	16,  // 18: quorumq.v1.ListTopicsResponse.topics:type_name -> quorumq.v1.TopicInfo
 	4,   // 19: quorumq.v1.SubscriptionConfig.kind:type_name -> quorumq.v1.SubscriptionKind
-	172, // 20: quorumq.v1.SubscriptionConfig.declared:type_name -> quorumq.v1.QueueConfig
-	172, // 21: quorumq.v1.SubscriptionConfig.policy:type_name -> quorumq.v1.QueueConfig
+	173, // 20: quorumq.v1.SubscriptionConfig.declared:type_name -> quorumq.v1.QueueConfig
+	173, // 21: quorumq.v1.SubscriptionConfig.policy:type_name -> quorumq.v1.QueueConfig
 	30,  // 22: quorumq.v1.SubscriptionInfo.config:type_name -> quorumq.v1.SubscriptionConfig
-	173, // 23: quorumq.v1.SubscriptionInfo.controls:type_name -> quorumq.v1.DeliveryControls
+	174, // 23: quorumq.v1.SubscriptionInfo.controls:type_name -> quorumq.v1.DeliveryControls
 	30,  // 24: quorumq.v1.CreateSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
-	174, // 25: quorumq.v1.CreateSubscriptionRequest.start:type_name -> quorumq.v1.StartPosition
+	175, // 25: quorumq.v1.CreateSubscriptionRequest.start:type_name -> quorumq.v1.StartPosition
 	31,  // 26: quorumq.v1.CreateSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
 	30,  // 27: quorumq.v1.AlterSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
-	168, // 28: quorumq.v1.AlterSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
+	169, // 28: quorumq.v1.AlterSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
 	31,  // 29: quorumq.v1.AlterSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
-	170, // 30: quorumq.v1.SubscriptionPartition.error:type_name -> quorumq.v1.Error
+	171, // 30: quorumq.v1.SubscriptionPartition.error:type_name -> quorumq.v1.Error
 	26,  // 31: quorumq.v1.SubscriptionPartition.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
-	175, // 32: quorumq.v1.SubscriptionPartition.account:type_name -> quorumq.v1.MessageAccount
-	31,  // 33: quorumq.v1.DescribeSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
-	39,  // 34: quorumq.v1.DescribeSubscriptionResponse.partitions:type_name -> quorumq.v1.SubscriptionPartition
-	175, // 35: quorumq.v1.DescribeSubscriptionResponse.account:type_name -> quorumq.v1.MessageAccount
-	171, // 36: quorumq.v1.ListSubscriptionsRequest.order:type_name -> quorumq.v1.ListOrder
-	31,  // 37: quorumq.v1.ListSubscriptionsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionInfo
-	45,  // 38: quorumq.v1.ConsumerGroupMember.assignment:type_name -> quorumq.v1.ConsumerGroupAssignment
-	39,  // 39: quorumq.v1.ConsumerGroupTopic.partitions:type_name -> quorumq.v1.SubscriptionPartition
-	170, // 40: quorumq.v1.ConsumerGroupTopic.error:type_name -> quorumq.v1.Error
-	43,  // 41: quorumq.v1.ListConsumerGroupsResponse.groups:type_name -> quorumq.v1.ConsumerGroupInfo
-	43,  // 42: quorumq.v1.DescribeConsumerGroupResponse.group:type_name -> quorumq.v1.ConsumerGroupInfo
-	44,  // 43: quorumq.v1.DescribeConsumerGroupResponse.members:type_name -> quorumq.v1.ConsumerGroupMember
-	46,  // 44: quorumq.v1.DescribeConsumerGroupResponse.topics:type_name -> quorumq.v1.ConsumerGroupTopic
-	1,   // 45: quorumq.v1.GetMetadataRequest.source_key_hash:type_name -> quorumq.v1.KeyHash
-	169, // 46: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
-	55,  // 47: quorumq.v1.TopicMetadata.partitions:type_name -> quorumq.v1.PartitionMetadata
-	170, // 48: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
-	176, // 49: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
-	1,   // 50: quorumq.v1.TopicMetadata.key_hash:type_name -> quorumq.v1.KeyHash
-	54,  // 51: quorumq.v1.GetMetadataResponse.nodes:type_name -> quorumq.v1.NodeEndpoint
-	56,  // 52: quorumq.v1.GetMetadataResponse.topics:type_name -> quorumq.v1.TopicMetadata
-	169, // 53: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
-	174, // 54: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
-	58,  // 55: quorumq.v1.ListOffsetsRequest.queries:type_name -> quorumq.v1.OffsetQuery
-	177, // 56: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
-	170, // 57: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
-	60,  // 58: quorumq.v1.ListOffsetsResponse.results:type_name -> quorumq.v1.OffsetResult
-	178, // 59: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
-	64,  // 60: quorumq.v1.DeleteRecordsRequest.before:type_name -> quorumq.v1.PartitionOffset
-	64,  // 61: quorumq.v1.DeleteRecordsResponse.earliest:type_name -> quorumq.v1.PartitionOffset
-	68,  // 62: quorumq.v1.ListProducersResponse.producers:type_name -> quorumq.v1.ProducerInfo
-	179, // 63: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
-	71,  // 64: quorumq.v1.ListLeasesResponse.leases:type_name -> quorumq.v1.LeaseInfo
-	73,  // 65: quorumq.v1.ReleaseLeasesRequest.leases:type_name -> quorumq.v1.LeaseToRelease
-	77,  // 66: quorumq.v1.ListSessionsResponse.sessions:type_name -> quorumq.v1.SessionInfo
-	174, // 67: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
-	174, // 68: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
-	81,  // 69: quorumq.v1.SeekRequest.partitions:type_name -> quorumq.v1.SeekPartition
-	180, // 70: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
-	5,   // 71: quorumq.v1.BrowseRecordsRequest.states:type_name -> quorumq.v1.RecordState
-	174, // 72: quorumq.v1.BrowseRecordsRequest.start:type_name -> quorumq.v1.StartPosition
-	5,   // 73: quorumq.v1.BrowsedRecord.state:type_name -> quorumq.v1.RecordState
-	178, // 74: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
-	87,  // 75: quorumq.v1.BrowseRecordsResponse.records:type_name -> quorumq.v1.BrowsedRecord
-	89,  // 76: quorumq.v1.BrowseRecordsResponse.search:type_name -> quorumq.v1.RecordSearch
-	87,  // 77: quorumq.v1.RecordSearch.matches:type_name -> quorumq.v1.BrowsedRecord
-	90,  // 78: quorumq.v1.CancelRecordsRequest.records:type_name -> quorumq.v1.RecordToCancel
-	181, // 79: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
-	92,  // 80: quorumq.v1.CancelRecordsResponse.results:type_name -> quorumq.v1.CancelResult
-	95,  // 81: quorumq.v1.RedriveRequest.selection:type_name -> quorumq.v1.RedriveSelection
-	64,  // 82: quorumq.v1.RedriveSelection.records:type_name -> quorumq.v1.PartitionOffset
-	128, // 83: quorumq.v1.RedriveResponse.operation:type_name -> quorumq.v1.Operation
-	7,   // 84: quorumq.v1.Problem.severity:type_name -> quorumq.v1.ProblemSeverity
-	6,   // 85: quorumq.v1.NodeInfo.state:type_name -> quorumq.v1.NodeState
-	163, // 86: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
-	112, // 87: quorumq.v1.NodeInfo.workers:type_name -> quorumq.v1.WorkerInfo
-	102, // 88: quorumq.v1.NodeInfo.set_aside:type_name -> quorumq.v1.SetAsideDirectory
-	101, // 89: quorumq.v1.NodeInfo.encryption:type_name -> quorumq.v1.EncryptionInfo
-	107, // 90: quorumq.v1.NodeInfo.transfers:type_name -> quorumq.v1.NodeTransfers
-	100, // 91: quorumq.v1.NodeInfo.exposure:type_name -> quorumq.v1.PortExposure
-	102, // 92: quorumq.v1.DeleteSetAsideResponse.deleted:type_name -> quorumq.v1.SetAsideDirectory
-	8,   // 93: quorumq.v1.TransferInfo.kind:type_name -> quorumq.v1.TransferKind
-	105, // 94: quorumq.v1.TransferInfo.progress:type_name -> quorumq.v1.TransferProgress
-	105, // 95: quorumq.v1.NodeTransfers.catch_ups:type_name -> quorumq.v1.TransferProgress
-	105, // 96: quorumq.v1.NodeTransfers.uploads:type_name -> quorumq.v1.TransferProgress
-	106, // 97: quorumq.v1.NodeTransfers.running:type_name -> quorumq.v1.TransferInfo
-	105, // 98: quorumq.v1.NodeTransfers.pending_moves:type_name -> quorumq.v1.TransferProgress
-	105, // 99: quorumq.v1.NodeTransfers.awaiting_space:type_name -> quorumq.v1.TransferProgress
-	6,   // 100: quorumq.v1.WorkerInfo.state:type_name -> quorumq.v1.NodeState
-	182, // 101: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
-	169, // 102: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
-	99,  // 103: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
-	114, // 104: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
-	113, // 105: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
-	183, // 106: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
-	184, // 107: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
-	105, // 108: quorumq.v1.GetClusterResponse.catch_ups:type_name -> quorumq.v1.TransferProgress
-	98,  // 109: quorumq.v1.GetClusterResponse.problems:type_name -> quorumq.v1.Problem
-	128, // 110: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
-	128, // 111: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
-	128, // 112: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
-	128, // 113: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
-	169, // 114: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
-	169, // 115: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
-	9,   // 116: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
-	10,  // 117: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
-	170, // 118: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
-	128, // 119: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
-	128, // 120: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
-	128, // 121: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
-	170, // 122: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
-	64,  // 123: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
-	137, // 124: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
-	135, // 125: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	139, // 126: quorumq.v1.SummarizeDeadLettersResponse.letters:type_name -> quorumq.v1.ListedDeadLetter
-	142, // 127: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
-	142, // 128: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
-	135, // 129: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	11,  // 130: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
-	178, // 131: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
-	143, // 132: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
-	144, // 133: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
-	145, // 134: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
-	146, // 135: quorumq.v1.RecordTrace.waits:type_name -> quorumq.v1.TraceWait
-	12,  // 136: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
-	4,   // 137: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
-	150, // 138: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
-	14,  // 139: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
-	64,  // 140: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
-	13,  // 141: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
-	146, // 142: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
-	185, // 143: quorumq.v1.DeliveryTrace.removal_cause:type_name -> quorumq.v1.RemovalCause
-	148, // 144: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
-	147, // 145: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
-	149, // 146: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
-	164, // 147: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
-	165, // 148: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
-	152, // 149: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
-	152, // 150: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
-	152, // 151: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
-	154, // 152: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
-	166, // 153: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
-	167, // 154: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
-	26,  // 155: quorumq.v1.TopicStatistics.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
-	4,   // 156: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
-	173, // 157: quorumq.v1.SubscriptionStatistics.controls:type_name -> quorumq.v1.DeliveryControls
-	153, // 158: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
-	155, // 159: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
-	156, // 160: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
-	157, // 161: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
-	158, // 162: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
-	98,  // 163: quorumq.v1.GetStatisticsResponse.problems:type_name -> quorumq.v1.Problem
-	162, // 164: quorumq.v1.GetStatisticsHistoryResponse.series:type_name -> quorumq.v1.StatisticsSeries
-	17,  // 165: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
-	19,  // 166: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
-	21,  // 167: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
-	23,  // 168: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
-	28,  // 169: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
-	32,  // 170: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
-	34,  // 171: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
-	36,  // 172: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
-	38,  // 173: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
-	41,  // 174: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
-	47,  // 175: quorumq.v1.AdminService.ListConsumerGroups:input_type -> quorumq.v1.ListConsumerGroupsRequest
-	51,  // 176: quorumq.v1.AdminService.DescribeConsumerGroup:input_type -> quorumq.v1.DescribeConsumerGroupRequest
-	49,  // 177: quorumq.v1.AdminService.DeleteConsumerGroup:input_type -> quorumq.v1.DeleteConsumerGroupRequest
-	53,  // 178: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
-	59,  // 179: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
-	62,  // 180: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
-	65,  // 181: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
-	67,  // 182: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
-	70,  // 183: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
-	74,  // 184: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
-	76,  // 185: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
-	79,  // 186: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
-	82,  // 187: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
-	84,  // 188: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
-	86,  // 189: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
-	91,  // 190: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
-	94,  // 191: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
-	136, // 192: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
-	140, // 193: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
-	151, // 194: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
-	160, // 195: quorumq.v1.AdminService.GetStatisticsHistory:input_type -> quorumq.v1.GetStatisticsHistoryRequest
-	186, // 196: quorumq.v1.AdminService.ListConnections:input_type -> quorumq.v1.ListConnectionsRequest
-	187, // 197: quorumq.v1.AdminService.ListConsumers:input_type -> quorumq.v1.ListConsumersRequest
-	188, // 198: quorumq.v1.AdminService.DescribeConnection:input_type -> quorumq.v1.DescribeConnectionRequest
-	189, // 199: quorumq.v1.AdminService.CloseConnection:input_type -> quorumq.v1.CloseConnectionRequest
-	97,  // 200: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
-	116, // 201: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
-	118, // 202: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
-	120, // 203: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
-	122, // 204: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
-	124, // 205: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
-	126, // 206: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
-	103, // 207: quorumq.v1.AdminService.DeleteSetAside:input_type -> quorumq.v1.DeleteSetAsideRequest
-	108, // 208: quorumq.v1.AdminService.SetTransferLimit:input_type -> quorumq.v1.SetTransferLimitRequest
-	110, // 209: quorumq.v1.AdminService.OwnRemoteStore:input_type -> quorumq.v1.OwnRemoteStoreRequest
-	129, // 210: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
-	131, // 211: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
-	133, // 212: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
-	190, // 213: quorumq.v1.AdminService.ListEvents:input_type -> quorumq.v1.ListEventsRequest
-	18,  // 214: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
-	20,  // 215: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
-	22,  // 216: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
-	27,  // 217: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
-	29,  // 218: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
-	33,  // 219: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
-	35,  // 220: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
-	37,  // 221: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
-	40,  // 222: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
-	42,  // 223: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
-	48,  // 224: quorumq.v1.AdminService.ListConsumerGroups:output_type -> quorumq.v1.ListConsumerGroupsResponse
-	52,  // 225: quorumq.v1.AdminService.DescribeConsumerGroup:output_type -> quorumq.v1.DescribeConsumerGroupResponse
-	50,  // 226: quorumq.v1.AdminService.DeleteConsumerGroup:output_type -> quorumq.v1.DeleteConsumerGroupResponse
-	57,  // 227: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
-	61,  // 228: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
-	63,  // 229: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
-	66,  // 230: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
-	69,  // 231: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
-	72,  // 232: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
-	75,  // 233: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
-	78,  // 234: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
-	80,  // 235: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
-	83,  // 236: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
-	85,  // 237: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
-	88,  // 238: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
-	93,  // 239: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
-	96,  // 240: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
-	138, // 241: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
-	141, // 242: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
-	159, // 243: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
-	161, // 244: quorumq.v1.AdminService.GetStatisticsHistory:output_type -> quorumq.v1.GetStatisticsHistoryResponse
-	191, // 245: quorumq.v1.AdminService.ListConnections:output_type -> quorumq.v1.ListConnectionsResponse
-	192, // 246: quorumq.v1.AdminService.ListConsumers:output_type -> quorumq.v1.ListConsumersResponse
-	193, // 247: quorumq.v1.AdminService.DescribeConnection:output_type -> quorumq.v1.DescribeConnectionResponse
-	194, // 248: quorumq.v1.AdminService.CloseConnection:output_type -> quorumq.v1.CloseConnectionResponse
-	115, // 249: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
-	117, // 250: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
-	119, // 251: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
-	121, // 252: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
-	123, // 253: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
-	125, // 254: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
-	127, // 255: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
-	104, // 256: quorumq.v1.AdminService.DeleteSetAside:output_type -> quorumq.v1.DeleteSetAsideResponse
-	109, // 257: quorumq.v1.AdminService.SetTransferLimit:output_type -> quorumq.v1.SetTransferLimitResponse
-	111, // 258: quorumq.v1.AdminService.OwnRemoteStore:output_type -> quorumq.v1.OwnRemoteStoreResponse
-	130, // 259: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
-	132, // 260: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
-	134, // 261: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
-	195, // 262: quorumq.v1.AdminService.ListEvents:output_type -> quorumq.v1.ListEventsResponse
-	214, // [214:263] is the sub-list for method output_type
-	165, // [165:214] is the sub-list for method input_type
-	165, // [165:165] is the sub-list for extension type_name
-	165, // [165:165] is the sub-list for extension extendee
-	0,   // [0:165] is the sub-list for field type_name
+	176, // 32: quorumq.v1.SubscriptionPartition.account:type_name -> quorumq.v1.MessageAccount
+	40,  // 33: quorumq.v1.SubscriptionPartition.blocking_record:type_name -> quorumq.v1.BlockingRecord
+	31,  // 34: quorumq.v1.DescribeSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
+	39,  // 35: quorumq.v1.DescribeSubscriptionResponse.partitions:type_name -> quorumq.v1.SubscriptionPartition
+	176, // 36: quorumq.v1.DescribeSubscriptionResponse.account:type_name -> quorumq.v1.MessageAccount
+	172, // 37: quorumq.v1.ListSubscriptionsRequest.order:type_name -> quorumq.v1.ListOrder
+	31,  // 38: quorumq.v1.ListSubscriptionsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionInfo
+	46,  // 39: quorumq.v1.ConsumerGroupMember.assignment:type_name -> quorumq.v1.ConsumerGroupAssignment
+	39,  // 40: quorumq.v1.ConsumerGroupTopic.partitions:type_name -> quorumq.v1.SubscriptionPartition
+	171, // 41: quorumq.v1.ConsumerGroupTopic.error:type_name -> quorumq.v1.Error
+	44,  // 42: quorumq.v1.ListConsumerGroupsResponse.groups:type_name -> quorumq.v1.ConsumerGroupInfo
+	44,  // 43: quorumq.v1.DescribeConsumerGroupResponse.group:type_name -> quorumq.v1.ConsumerGroupInfo
+	45,  // 44: quorumq.v1.DescribeConsumerGroupResponse.members:type_name -> quorumq.v1.ConsumerGroupMember
+	47,  // 45: quorumq.v1.DescribeConsumerGroupResponse.topics:type_name -> quorumq.v1.ConsumerGroupTopic
+	1,   // 46: quorumq.v1.GetMetadataRequest.source_key_hash:type_name -> quorumq.v1.KeyHash
+	170, // 47: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
+	56,  // 48: quorumq.v1.TopicMetadata.partitions:type_name -> quorumq.v1.PartitionMetadata
+	171, // 49: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
+	177, // 50: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
+	1,   // 51: quorumq.v1.TopicMetadata.key_hash:type_name -> quorumq.v1.KeyHash
+	55,  // 52: quorumq.v1.GetMetadataResponse.nodes:type_name -> quorumq.v1.NodeEndpoint
+	57,  // 53: quorumq.v1.GetMetadataResponse.topics:type_name -> quorumq.v1.TopicMetadata
+	170, // 54: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
+	175, // 55: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
+	59,  // 56: quorumq.v1.ListOffsetsRequest.queries:type_name -> quorumq.v1.OffsetQuery
+	178, // 57: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
+	171, // 58: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
+	61,  // 59: quorumq.v1.ListOffsetsResponse.results:type_name -> quorumq.v1.OffsetResult
+	179, // 60: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
+	65,  // 61: quorumq.v1.DeleteRecordsRequest.before:type_name -> quorumq.v1.PartitionOffset
+	65,  // 62: quorumq.v1.DeleteRecordsResponse.earliest:type_name -> quorumq.v1.PartitionOffset
+	69,  // 63: quorumq.v1.ListProducersResponse.producers:type_name -> quorumq.v1.ProducerInfo
+	180, // 64: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
+	72,  // 65: quorumq.v1.ListLeasesResponse.leases:type_name -> quorumq.v1.LeaseInfo
+	74,  // 66: quorumq.v1.ReleaseLeasesRequest.leases:type_name -> quorumq.v1.LeaseToRelease
+	78,  // 67: quorumq.v1.ListSessionsResponse.sessions:type_name -> quorumq.v1.SessionInfo
+	175, // 68: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
+	175, // 69: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
+	82,  // 70: quorumq.v1.SeekRequest.partitions:type_name -> quorumq.v1.SeekPartition
+	181, // 71: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
+	5,   // 72: quorumq.v1.BrowseRecordsRequest.states:type_name -> quorumq.v1.RecordState
+	175, // 73: quorumq.v1.BrowseRecordsRequest.start:type_name -> quorumq.v1.StartPosition
+	5,   // 74: quorumq.v1.BrowsedRecord.state:type_name -> quorumq.v1.RecordState
+	179, // 75: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
+	88,  // 76: quorumq.v1.BrowseRecordsResponse.records:type_name -> quorumq.v1.BrowsedRecord
+	90,  // 77: quorumq.v1.BrowseRecordsResponse.search:type_name -> quorumq.v1.RecordSearch
+	88,  // 78: quorumq.v1.RecordSearch.matches:type_name -> quorumq.v1.BrowsedRecord
+	91,  // 79: quorumq.v1.CancelRecordsRequest.records:type_name -> quorumq.v1.RecordToCancel
+	182, // 80: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
+	93,  // 81: quorumq.v1.CancelRecordsResponse.results:type_name -> quorumq.v1.CancelResult
+	96,  // 82: quorumq.v1.RedriveRequest.selection:type_name -> quorumq.v1.RedriveSelection
+	65,  // 83: quorumq.v1.RedriveSelection.records:type_name -> quorumq.v1.PartitionOffset
+	129, // 84: quorumq.v1.RedriveResponse.operation:type_name -> quorumq.v1.Operation
+	7,   // 85: quorumq.v1.Problem.severity:type_name -> quorumq.v1.ProblemSeverity
+	40,  // 86: quorumq.v1.Problem.blocking_record:type_name -> quorumq.v1.BlockingRecord
+	6,   // 87: quorumq.v1.NodeInfo.state:type_name -> quorumq.v1.NodeState
+	164, // 88: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
+	113, // 89: quorumq.v1.NodeInfo.workers:type_name -> quorumq.v1.WorkerInfo
+	103, // 90: quorumq.v1.NodeInfo.set_aside:type_name -> quorumq.v1.SetAsideDirectory
+	102, // 91: quorumq.v1.NodeInfo.encryption:type_name -> quorumq.v1.EncryptionInfo
+	108, // 92: quorumq.v1.NodeInfo.transfers:type_name -> quorumq.v1.NodeTransfers
+	101, // 93: quorumq.v1.NodeInfo.exposure:type_name -> quorumq.v1.PortExposure
+	103, // 94: quorumq.v1.DeleteSetAsideResponse.deleted:type_name -> quorumq.v1.SetAsideDirectory
+	8,   // 95: quorumq.v1.TransferInfo.kind:type_name -> quorumq.v1.TransferKind
+	106, // 96: quorumq.v1.TransferInfo.progress:type_name -> quorumq.v1.TransferProgress
+	106, // 97: quorumq.v1.NodeTransfers.catch_ups:type_name -> quorumq.v1.TransferProgress
+	106, // 98: quorumq.v1.NodeTransfers.uploads:type_name -> quorumq.v1.TransferProgress
+	107, // 99: quorumq.v1.NodeTransfers.running:type_name -> quorumq.v1.TransferInfo
+	106, // 100: quorumq.v1.NodeTransfers.pending_moves:type_name -> quorumq.v1.TransferProgress
+	106, // 101: quorumq.v1.NodeTransfers.awaiting_space:type_name -> quorumq.v1.TransferProgress
+	6,   // 102: quorumq.v1.WorkerInfo.state:type_name -> quorumq.v1.NodeState
+	183, // 103: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
+	170, // 104: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
+	100, // 105: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
+	115, // 106: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
+	114, // 107: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
+	184, // 108: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
+	185, // 109: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
+	106, // 110: quorumq.v1.GetClusterResponse.catch_ups:type_name -> quorumq.v1.TransferProgress
+	99,  // 111: quorumq.v1.GetClusterResponse.problems:type_name -> quorumq.v1.Problem
+	129, // 112: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
+	129, // 113: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
+	129, // 114: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
+	129, // 115: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
+	170, // 116: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
+	170, // 117: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
+	9,   // 118: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
+	10,  // 119: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
+	171, // 120: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
+	129, // 121: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
+	129, // 122: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
+	129, // 123: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
+	171, // 124: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
+	65,  // 125: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
+	138, // 126: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
+	136, // 127: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	140, // 128: quorumq.v1.SummarizeDeadLettersResponse.letters:type_name -> quorumq.v1.ListedDeadLetter
+	143, // 129: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
+	143, // 130: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
+	136, // 131: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	11,  // 132: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
+	179, // 133: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
+	144, // 134: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
+	145, // 135: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
+	146, // 136: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
+	147, // 137: quorumq.v1.RecordTrace.waits:type_name -> quorumq.v1.TraceWait
+	12,  // 138: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
+	4,   // 139: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
+	151, // 140: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
+	14,  // 141: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
+	65,  // 142: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
+	13,  // 143: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
+	147, // 144: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
+	186, // 145: quorumq.v1.DeliveryTrace.removal_cause:type_name -> quorumq.v1.RemovalCause
+	149, // 146: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
+	148, // 147: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
+	150, // 148: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
+	165, // 149: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
+	166, // 150: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
+	153, // 151: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
+	153, // 152: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
+	153, // 153: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
+	155, // 154: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
+	167, // 155: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
+	168, // 156: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
+	26,  // 157: quorumq.v1.TopicStatistics.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
+	4,   // 158: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
+	174, // 159: quorumq.v1.SubscriptionStatistics.controls:type_name -> quorumq.v1.DeliveryControls
+	40,  // 160: quorumq.v1.SubscriptionStatistics.blocking_record:type_name -> quorumq.v1.BlockingRecord
+	154, // 161: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
+	156, // 162: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
+	157, // 163: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
+	158, // 164: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
+	159, // 165: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
+	99,  // 166: quorumq.v1.GetStatisticsResponse.problems:type_name -> quorumq.v1.Problem
+	163, // 167: quorumq.v1.GetStatisticsHistoryResponse.series:type_name -> quorumq.v1.StatisticsSeries
+	17,  // 168: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
+	19,  // 169: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
+	21,  // 170: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
+	23,  // 171: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
+	28,  // 172: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
+	32,  // 173: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
+	34,  // 174: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
+	36,  // 175: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
+	38,  // 176: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
+	42,  // 177: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
+	48,  // 178: quorumq.v1.AdminService.ListConsumerGroups:input_type -> quorumq.v1.ListConsumerGroupsRequest
+	52,  // 179: quorumq.v1.AdminService.DescribeConsumerGroup:input_type -> quorumq.v1.DescribeConsumerGroupRequest
+	50,  // 180: quorumq.v1.AdminService.DeleteConsumerGroup:input_type -> quorumq.v1.DeleteConsumerGroupRequest
+	54,  // 181: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
+	60,  // 182: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
+	63,  // 183: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
+	66,  // 184: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
+	68,  // 185: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
+	71,  // 186: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
+	75,  // 187: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
+	77,  // 188: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
+	80,  // 189: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
+	83,  // 190: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
+	85,  // 191: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
+	87,  // 192: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
+	92,  // 193: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
+	95,  // 194: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
+	137, // 195: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
+	141, // 196: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
+	152, // 197: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
+	161, // 198: quorumq.v1.AdminService.GetStatisticsHistory:input_type -> quorumq.v1.GetStatisticsHistoryRequest
+	187, // 199: quorumq.v1.AdminService.ListConnections:input_type -> quorumq.v1.ListConnectionsRequest
+	188, // 200: quorumq.v1.AdminService.ListConsumers:input_type -> quorumq.v1.ListConsumersRequest
+	189, // 201: quorumq.v1.AdminService.DescribeConnection:input_type -> quorumq.v1.DescribeConnectionRequest
+	190, // 202: quorumq.v1.AdminService.CloseConnection:input_type -> quorumq.v1.CloseConnectionRequest
+	98,  // 203: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
+	117, // 204: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
+	119, // 205: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
+	121, // 206: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
+	123, // 207: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
+	125, // 208: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
+	127, // 209: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
+	104, // 210: quorumq.v1.AdminService.DeleteSetAside:input_type -> quorumq.v1.DeleteSetAsideRequest
+	109, // 211: quorumq.v1.AdminService.SetTransferLimit:input_type -> quorumq.v1.SetTransferLimitRequest
+	111, // 212: quorumq.v1.AdminService.OwnRemoteStore:input_type -> quorumq.v1.OwnRemoteStoreRequest
+	130, // 213: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
+	132, // 214: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
+	134, // 215: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
+	191, // 216: quorumq.v1.AdminService.ListEvents:input_type -> quorumq.v1.ListEventsRequest
+	18,  // 217: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
+	20,  // 218: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
+	22,  // 219: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
+	27,  // 220: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
+	29,  // 221: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
+	33,  // 222: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
+	35,  // 223: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
+	37,  // 224: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
+	41,  // 225: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
+	43,  // 226: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
+	49,  // 227: quorumq.v1.AdminService.ListConsumerGroups:output_type -> quorumq.v1.ListConsumerGroupsResponse
+	53,  // 228: quorumq.v1.AdminService.DescribeConsumerGroup:output_type -> quorumq.v1.DescribeConsumerGroupResponse
+	51,  // 229: quorumq.v1.AdminService.DeleteConsumerGroup:output_type -> quorumq.v1.DeleteConsumerGroupResponse
+	58,  // 230: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
+	62,  // 231: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
+	64,  // 232: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
+	67,  // 233: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
+	70,  // 234: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
+	73,  // 235: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
+	76,  // 236: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
+	79,  // 237: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
+	81,  // 238: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
+	84,  // 239: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
+	86,  // 240: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
+	89,  // 241: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
+	94,  // 242: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
+	97,  // 243: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
+	139, // 244: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
+	142, // 245: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
+	160, // 246: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
+	162, // 247: quorumq.v1.AdminService.GetStatisticsHistory:output_type -> quorumq.v1.GetStatisticsHistoryResponse
+	192, // 248: quorumq.v1.AdminService.ListConnections:output_type -> quorumq.v1.ListConnectionsResponse
+	193, // 249: quorumq.v1.AdminService.ListConsumers:output_type -> quorumq.v1.ListConsumersResponse
+	194, // 250: quorumq.v1.AdminService.DescribeConnection:output_type -> quorumq.v1.DescribeConnectionResponse
+	195, // 251: quorumq.v1.AdminService.CloseConnection:output_type -> quorumq.v1.CloseConnectionResponse
+	116, // 252: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
+	118, // 253: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
+	120, // 254: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
+	122, // 255: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
+	124, // 256: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
+	126, // 257: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
+	128, // 258: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
+	105, // 259: quorumq.v1.AdminService.DeleteSetAside:output_type -> quorumq.v1.DeleteSetAsideResponse
+	110, // 260: quorumq.v1.AdminService.SetTransferLimit:output_type -> quorumq.v1.SetTransferLimitResponse
+	112, // 261: quorumq.v1.AdminService.OwnRemoteStore:output_type -> quorumq.v1.OwnRemoteStoreResponse
+	131, // 262: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
+	133, // 263: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
+	135, // 264: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
+	196, // 265: quorumq.v1.AdminService.ListEvents:output_type -> quorumq.v1.ListEventsResponse
+	217, // [217:266] is the sub-list for method output_type
+	168, // [168:217] is the sub-list for method input_type
+	168, // [168:168] is the sub-list for extension type_name
+	168, // [168:168] is the sub-list for extension extendee
+	0,   // [0:168] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_admin_proto_init() }
@@ -14705,65 +14852,66 @@ func file_quorumq_v1_admin_proto_init() {
 	file_quorumq_v1_admin_proto_msgTypes[21].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[23].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[24].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[25].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[28].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[31].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[40].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[26].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[29].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[32].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[41].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[42].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[43].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[44].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[45].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[47].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[50].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[52].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[46].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[48].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[51].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[53].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[55].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[54].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[56].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[59].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[61].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[64].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[66].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[57].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[60].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[62].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[65].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[67].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[69].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[71].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[68].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[70].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[72].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[73].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[76].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[74].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[77].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[79].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[78].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[80].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[81].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[84].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[90].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[92].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[85].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[91].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[93].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[99].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[94].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[100].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[109].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[113].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[101].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[110].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[114].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[120].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[125].OneofWrappers = []any{
+	file_quorumq_v1_admin_proto_msgTypes[115].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[121].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[126].OneofWrappers = []any{
 		(*TraceRecordRequest_Offset)(nil),
 		(*TraceRecordRequest_Key)(nil),
 		(*TraceRecordRequest_DedupId)(nil),
 	}
-	file_quorumq_v1_admin_proto_msgTypes[127].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[129].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[131].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[133].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[128].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[130].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[132].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[134].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[135].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[138].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[141].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[136].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[139].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[142].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[143].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorumq_v1_admin_proto_rawDesc), len(file_quorumq_v1_admin_proto_rawDesc)),
 			NumEnums:      15,
-			NumMessages:   153,
+			NumMessages:   154,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -191,6 +191,7 @@ class WaitReason(IntEnum):
     GROUP_BUSY = 17
     PAUSED = 18
     RATE_LIMITED = 19
+    BEHIND_FAILING_RECORD = 20
 
 
 class TransactionState(IntEnum):

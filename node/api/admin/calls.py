@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from functools import partial
 
 from cluster.controller.model import OperationKind
-from node.api.access import dead_letter_rights
+from node.api.access import dead_letter_rights, failure_reasons
 from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.authors import authorship_of
 from node.api.access.queue_rights import forwarding_rights
@@ -161,7 +161,7 @@ class AdminApi:
         )
         self.describe_subscription = query(
             "DescribeSubscription",
-            subscriptions.describe_subscription,
+            partial(_describe_subscription, service),
             AccessRule(Action.DESCRIBE, "topic", "name"),
         )
         self.list_subscriptions = query(
@@ -213,7 +213,7 @@ class AdminApi:
             "DeleteConsumerGroup", partial(self._delete_group, service), AUTHENTICATED
         )
         self.get_statistics = query(
-            "GetStatistics", service.statistics.get_statistics, AccessRule(None, "topics")
+            "GetStatistics", partial(_get_statistics, service), AccessRule(None, "topics")
         )
         self.get_statistics_history = query(
             "GetStatisticsHistory", service.history.get_statistics_history, AccessRule(None)
@@ -364,6 +364,22 @@ async def _cancel_records(
     response = await service.records.cancel_records(request, context)
     if request.waiting_dead_letters:
         response.warnings.extend(await service.held_space.warnings([request.topic], context))
+    return response
+
+
+async def _describe_subscription(
+    service: AdminService, request: pb.DescribeSubscriptionRequest, context: RequestContext
+) -> pb.DescribeSubscriptionResponse:
+    response = await service.subscriptions.describe_subscription(request, context)
+    failure_reasons.apply_to_description(response, context)
+    return response
+
+
+async def _get_statistics(
+    service: AdminService, request: pb.GetStatisticsRequest, context: RequestContext
+) -> pb.GetStatisticsResponse:
+    response = await service.statistics.get_statistics(request, context)
+    failure_reasons.apply_to_statistics(response, context)
     return response
 
 

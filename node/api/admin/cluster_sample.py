@@ -13,6 +13,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
 
+from node.api.admin.leader_sample import keep_oldest_blocking
 from node.base.filters.destination_patterns import DURABLE_PREFIX, VIRTUAL_PREFIX
 from node.base.work.pace import BACKGROUND_PAUSE_S, paced, pause_if_due
 from node.delivery.dead_letters.held import NO_LETTERS, HeldLetters
@@ -244,6 +245,9 @@ def _subscription(
     )
     for _, part in parts:
         for descriptor, value in part.sums.ListFields():
+            if descriptor.name == "blocking_record":
+                keep_oldest_blocking(merged, value)
+                continue
             known = getattr(merged, descriptor.name)
             total = max(known, value) if descriptor.name in _MAXIMA else known + value
             setattr(merged, descriptor.name, total)
@@ -253,7 +257,6 @@ def _subscription(
         merged.known_as = known_as
     if row.kind is SubscriptionKind.STREAM:
         merged.consumers = len({owner for _, part in parts for owner in part.owners})
-        return merged
     settings = settings_with_policies(catalog, row)
     if not merged.is_read_only:
         merged.lacks_dead_letter_target = lacks_target(catalog, topic, settings)
@@ -330,8 +333,6 @@ class _DeadLetterTargets:
             self._held[name] = HeldLetters(failed, expired)
 
     async def add_source(self, row: Subscription, figures: pb.SubscriptionStatistics) -> None:
-        if row.kind is not SubscriptionKind.QUEUE:
-            return
         settings = settings_with_policies(self._catalog, row)
         targets = self._finder.targets_of(row)
         if settings.rules is None or settings.rules.dead_letter_exchange is None:

@@ -227,7 +227,8 @@ async def require_kept_letters(
     """Raises RequestRefused unless the `kept_by` of a request names a queue."""
     _, row = await access.subscription(topic.name, subscription, None, deadline)
     if row.kind is not SubscriptionKind.QUEUE:
-        raise bad_request("kept_by", f"{subscription} is of kind STREAM, not QUEUE")
+        text = f"{subscription} is of kind STREAM, which keeps none: name its dead-letter topic"
+        raise bad_request("kept_by", text)
 
 
 def _listed(partition: int, offset: int, letter: Letter) -> pb.ListedDeadLetter:

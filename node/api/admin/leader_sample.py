@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
+from operator import attrgetter
 
 from cluster.api import Cluster
 from cluster.interfaces import CorruptRow
@@ -183,12 +184,20 @@ def _add_subscription(
         sums.leased_records += reading.progress.leased_records
         sums.delayed_records += reading.progress.delayed_records
         sums.failing_records += reading.failing_records
+    if reading.blocking_record is not None:
+        keep_oldest_blocking(sums, reading.blocking_record)
     if reading.oldest_at_ms is not None:
         sums.oldest_unsettled_ms = max(sums.oldest_unsettled_ms, now_ms - reading.oldest_at_ms)
     if reading.leased_at_ms:
         sums.oldest_lease_ms = max(sums.oldest_lease_ms, now_ms - reading.leased_at_ms)
     if reading.balance is not None:
         _add_balance(sums, reading.balance)
+
+
+def keep_oldest_blocking(sums: pb.SubscriptionStatistics, record: pb.BlockingRecord) -> None:
+    age_order = attrgetter("first_failed_at_ms", "partition")
+    if not sums.HasField("blocking_record") or age_order(record) < age_order(sums.blocking_record):
+        sums.blocking_record.CopyFrom(record)
 
 
 def _add_balance(sums: pb.SubscriptionStatistics, balance: Balance) -> None:

@@ -35,7 +35,7 @@ from node.delivery.dead_letters.selection import (
     is_move,
     names_records,
 )
-from node.delivery.dead_letters.targets import TargetFinder
+from node.delivery.dead_letters.targets import TargetFinder, senders_in
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.former_queues import is_remnant
@@ -193,7 +193,11 @@ class AdminRedrives:
     async def _queue(self, topic: str, name: str, deadline: Deadline) -> Subscription:
         _, row = await self.access.subscription(topic, name, None, deadline)
         if row.kind is not SubscriptionKind.QUEUE:
-            raise bad_request("subscription", f"{name} of {topic} is of kind STREAM, not QUEUE")
+            text = (
+                f"{name} of {topic} is of kind STREAM, not QUEUE, so its records cannot be moved or"
+                " replaced, and it receives none. `quorumq record cancel` skips a record"
+            )
+            raise bad_request("subscription", text)
         return row
 
 
@@ -244,7 +248,7 @@ def _check_own_topic(wanted: pb.RedriveRequest) -> None:
 async def sources_of(
     catalog: TopicCatalog, summaries: DeadLetterSummaries, dead_letter_topic: str, call: Call
 ) -> list[str]:
-    """Returns the topics with a queue whose dead letters can reach this one. All names are full.
+    """Returns the topics whose dead letters can reach this one. All names are full.
 
     If there are too many topics to search or to return, it returns those that the oldest dead
     letters have come from. Raises RequestRefused.
@@ -252,7 +256,7 @@ async def sources_of(
     finder = TargetFinder(catalog)
 
     def is_source(topic: Topic | None) -> bool:
-        rows = catalog.queues_of(topic.number) if topic else []
+        rows = senders_in(catalog, topic) if topic else []
         return any(dead_letter_topic in finder.targets_of(row) for row in rows)
 
     if is_surveyed(catalog):  # The cluster has few enough topics to visit them all.

@@ -29,9 +29,11 @@ from node.delivery.kafka_groups.locator import CoordinatorLocator
 from node.delivery.queue.leader.leader_link import FindQueue
 from node.delivery.queue.pauses import QueuePauses
 from node.delivery.redis_groups.service import RedisGroupService
+from node.delivery.stream.failure_leader import FailureLeader
 from node.delivery.stream.owners import PartitionOwners
 from node.delivery.subscriptions.consumer_views import ConsumerViews
 from node.delivery.subscriptions.consumers import AdminConsumers
+from node.delivery.subscriptions.other_readers import OtherReaders
 from node.delivery.subscriptions.records import AdminRecords
 from node.delivery.subscriptions.service import AdminSubscriptions
 from node.delivery.subscriptions.views import SubscriptionViews
@@ -63,6 +65,7 @@ class AdminService:
         offsets: Offsets,
         find_queue: FindQueue,
         owners: PartitionOwners,
+        stream_failures: FailureLeader,
         stream_groups: RedisGroupService,
         pauses: QueuePauses,
         disk: DiskRoom,
@@ -92,8 +95,9 @@ class AdminService:
         self.placement = AdminPlacement(cluster, router, access, self.topics, disk)
         self.definitions = TopicDefinitions(access, self.topics, self.placement, self.partitions)
         self.leaders = AdminLeaders(cluster, router, access, views)
+        other_readers = OtherReaders(router, subscription_views)
         self.subscriptions = AdminSubscriptions(
-            access=access, router=router, offsets=offsets, views=subscription_views, pauses=pauses
+            access, router, offsets, subscription_views, pauses, other_readers
         )
         self.removals = RemovalCounter(self.subscriptions, self.partitions)
         self.redrives = AdminRedrives(router, access, self.removals, self.operations)
@@ -102,7 +106,9 @@ class AdminService:
         self.consumers = AdminConsumers(
             access=access, router=router, views=consumer_views, groups=groups
         )
-        self.records = AdminRecords(router, access, offsets, find_queue)
+        self.records = AdminRecords(
+            router, access, offsets, find_queue, stream_failures, other_readers
+        )
         wall_ms = cluster.time.now_ms
         operations = TraceOperations(router, find_queue, consumers=consumer_views, wall_ms=wall_ms)
         self.traces = AdminTraces(access, operations)

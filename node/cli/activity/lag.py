@@ -7,6 +7,7 @@ from typing import Any
 import click
 
 from node.cli.activity.accounts import show_accounts
+from node.cli.activity.blocking_records import show_blocking_records
 from node.cli.activity.transactions import show_blocking
 from node.cli.completion import complete_subscription, complete_topic
 from node.cli.framework.controls import controls_column, controls_field
@@ -66,6 +67,8 @@ def command(topic: str, subscription: str) -> None:
     show_accounts(output, {one.subscription.name: one.account for one in begun})
     # All subscriptions of a topic wait for the same transactions.
     show_blocking(output, described[0].partitions if described else ())
+    for one in described:
+        show_blocking_records(output, one)
 
 
 def summed(described: pb.DescribeSubscriptionResponse) -> dict[str, Any]:

@@ -169,12 +169,12 @@ def cancel(
     dry_run: bool,
     yes: bool,
 ) -> int:
-    """Cancel delivery of records in a queue subscription.
+    """Cancel delivery of records in a queue, or skip them in a stream subscription.
 
     The records remain in the topic for other subscriptions and readers. A consumer that is already
     processing one is not interrupted. The exit code is 3 if a record was not found.
 
-    With --filter, the command searches the whole queue first, and asks before it cancels.
+    With --filter, which needs a queue, the command searches first and asks before it cancels.
     """
     if search is not None:
         if positions or dedup_ids:

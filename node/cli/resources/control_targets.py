@@ -1,4 +1,4 @@
-"""Finds the queue subscriptions that `pause`, `resume` and `throttle` change."""
+"""Finds the subscriptions that `pause`, `resume` and `throttle` change."""
 
 from __future__ import annotations
 
@@ -15,8 +15,7 @@ from node.cli.framework.namespaces import namespace_option
 from node.cli.framework.output import shown, shown_name
 from node.cli.framework.session import options, run
 from node.store.metadata.topics.name_search import qualified_name
-from quorumq import Client
-from quorumq.v1.admin_pb2 import SUBSCRIPTION_KIND_QUEUE
+from quorumq.v1.admin_pb2 import SUBSCRIPTION_KIND_STREAM, SubscriptionInfo
 from quorumq.v1.queues_pb2 import QueueInfo
 
 
@@ -24,6 +23,7 @@ class Target(NamedTuple):
     topic: str
     subscription: str
     label: str  # as the user knows it
+    is_matched_stream: bool = False  # A pattern has found it, and it is a stream subscription.
 
 
 class Targets(NamedTuple):
@@ -89,7 +89,7 @@ def _replicated(queues: list[QueueInfo]) -> list[Target]:
             targets.append(Target(queue.topic, queue.subscription, f"queue {label}"))
         else:
             skipped.append(label)
-    text = f"streams and exclusive queues cannot be paused or limited: {', '.join(skipped)}"
+    text = f"stream queues and exclusive queues cannot be paused or limited: {', '.join(skipped)}"
     if not targets:
         raise failures.CommandFailed("BAD_REQUEST", text)
     if skipped:
@@ -104,15 +104,17 @@ def _find_subscriptions(topic: str, subscription: str, pattern: str | None) -> l
         raise click.UsageError("give either TOPIC and SUBSCRIPTION, or --pattern")
     matches = _matcher(pattern)
 
-    async def listed(client: Client) -> list[tuple[str, str]]:
-        rows = await client.admin.list_subscriptions(topic)
-        return [(row.topic, row.name) for row in rows if row.config.kind == SUBSCRIPTION_KIND_QUEUE]
-
-    found = [one for one in run(listed) if matches(shown_name(one[1]))]
+    rows = run(lambda client: client.admin.list_subscriptions(topic))
+    found = [row for row in rows if matches(shown_name(row.name))]
     if not found:
-        text = "no queue subscription matches the pattern"
+        text = "no subscription matches the pattern"
         raise failures.CommandFailed("SUBSCRIPTION_NOT_FOUND", text)
-    return [Target(*one, subscription_label(*one)) for one in found]
+    return [_matched(row) for row in found]
+
+
+def _matched(row: SubscriptionInfo) -> Target:
+    label = subscription_label(row.topic, row.name)
+    return Target(row.topic, row.name, label, row.config.kind == SUBSCRIPTION_KIND_STREAM)
 
 
 QUEUES = Targets(
@@ -127,7 +129,7 @@ SUBSCRIPTIONS = Targets(
     options(
         click.argument("topic", shell_complete=complete_topic, default=""),
         click.argument("subscription", shell_complete=complete_subscription, default=""),
-        _pattern_option("queue subscriptions, of TOPIC or of any topic,"),
+        _pattern_option("subscriptions, of TOPIC or of any topic,"),
     ),
     _find_subscriptions,
 )

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import click
@@ -17,10 +17,10 @@ from google.protobuf.field_mask_pb2 import FieldMask
 from node.base.control_text import described_pause
 from node.cli.framework import failures
 from node.cli.framework.controls import controls_text, pause_end_text, rate_option
-from node.cli.framework.impacts import confirm_pauses
+from node.cli.framework.impacts import alteration_impact, confirm_pauses
 from node.cli.framework.numbers import Milliseconds, lifetime_option
 from node.cli.framework.output import as_dict, shown
-from node.cli.framework.session import change, current_output, failed, yes_option
+from node.cli.framework.session import change, current_output, failed, run, yes_option
 from node.cli.resources.control_targets import Target, Targets
 from node.store.metadata.topics.delivery_controls import PAUSE_FIELDS, RATE_FIELDS
 from quorumq import Client, QuorumqError, methods
@@ -69,7 +69,9 @@ def add_control_commands(group: click.Group, targets: Targets) -> None:
     def throttle(rate: dict[str, Any], **named: Any) -> None:
         """Set, change or remove the rate limit. If a policy has a lower one, that applies."""
         config = pb.SubscriptionConfig(**rate)
-        _alter({one: _request(one, config, RATE_FIELDS) for one in targets.find(**named)})
+        found = targets.find(**named)
+        streams = {one: "a stream has no rate limit" for one in found if one.is_matched_stream}
+        _alter({one: _request(one, config, RATE_FIELDS) for one in _without(found, streams)})
 
 
 def _pause(targets: Sequence[Target], duration_ms: int | None, *, yes: bool) -> None:
@@ -79,6 +81,18 @@ def _pause(targets: Sequence[Target], duration_ms: int | None, *, yes: bool) -> 
             config = pb.SubscriptionConfig(paused_until_ms=int(time.time() * 1000) + duration_ms)
         return _request(target, config, PAUSE_FIELDS)
 
+    async def refusals_of_streams(client: Client) -> dict[Target, str]:
+        """A pattern also matches the subscriptions of Kafka groups, which cannot be paused."""
+        refusals = {}
+        for stream in streams:
+            try:
+                await alteration_impact(client, subscription=request_for(stream))
+            except QuorumqError as error:
+                refusals[stream] = error.message
+        return refusals
+
+    if streams := [target for target in targets if target.is_matched_stream]:
+        targets = _without(targets, run(refusals_of_streams))
     permits = confirm_pauses(yes, [request_for(target) for target in targets])
     requests = {}
     for target, permit in zip(targets, permits, strict=True):
@@ -91,14 +105,26 @@ def _pause(targets: Sequence[Target], duration_ms: int | None, *, yes: bool) -> 
 
 
 def _resume(targets: Sequence[Target], rate: dict[str, Any] | None) -> None:
-    config = pb.SubscriptionConfig(**(rate or {}))
-    fields = PAUSE_FIELDS if rate is None else (*PAUSE_FIELDS, *RATE_FIELDS)
-    results = _alter({target: _request(target, config, fields) for target in targets})
+    def request_for(target: Target) -> pb.AlterSubscriptionRequest:
+        if rate is None or target.is_matched_stream:
+            return _request(target, pb.SubscriptionConfig(), PAUSE_FIELDS)
+        return _request(target, pb.SubscriptionConfig(**rate), (*PAUSE_FIELDS, *RATE_FIELDS))
+
+    results = _alter({target: request_for(target) for target in targets})
     for target, controls in results.items():
         if controls.paused:
             pause = described_pause(controls, pause_end_text(controls))
             text = f"{target.label} is still {shown(pause)}. Change or delete that policy"
             raise failures.CommandFailed("OPERATION_CONFLICT", text)
+
+
+def _without(targets: Sequence[Target], reasons: Mapping[Target, str]) -> list[Target]:
+    """Leaves out the targets that have a reason. Raises CommandFailed if that leaves none."""
+    for target, reason in reasons.items():
+        failures.warn(f"{target.label} is left out: {shown(reason)}")
+    if len(reasons) == len(targets):
+        raise failures.CommandFailed("BAD_REQUEST", "no matching subscription can be changed")
+    return [target for target in targets if target not in reasons]
 
 
 def _request(

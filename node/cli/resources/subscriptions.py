@@ -11,6 +11,7 @@ import click
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from node.cli.activity.accounts import show_accounts
+from node.cli.activity.blocking_records import show_blocking_records
 from node.cli.activity.transactions import show_blocking
 from node.cli.completion import complete_subscription, complete_topic
 from node.cli.framework import failures, option
@@ -93,12 +94,12 @@ _with_settings = options(
         "--failed-attempts-max",
         metavar="COUNT",
         help="Failed attempts after which a record becomes a dead letter. 0 means unlimited."
-        " Default: 20 with a dead-letter topic, otherwise 0.",
+        " Default: 20 with a dead-letter topic, otherwise 0. A stream needs that topic for it.",
     ),
     click.option(
         "--dead-letter-topic",
         shell_complete=complete_topic,
-        help="Topic that receives dead letters. Default: the subscription keeps them.",
+        help="Topic that receives dead letters. Default: a queue keeps them, and a stream retries.",
     ),
     click.option(
         "--filter",
@@ -203,6 +204,7 @@ def describe(topic: str, subscription: str) -> None:
     output.items([partition_dict(row) for row in described.partitions], PARTITION_COLUMNS)
     show_accounts(output, {subscription: described.account})
     show_blocking(output, described.partitions)
+    show_blocking_records(output, described)
 
 
 @command.command("alter")

@@ -49,6 +49,11 @@ QUEUE_DELETED = RequestRefused(
     "the queue was deleted, and its remnant takes no messages: name another destination, as with"
     " `--to TOPIC SUBSCRIPTION`",
 )
+_FOR_A_STREAM = RequestRefused(
+    "BAD_REQUEST",
+    "a subscription of kind STREAM cannot receive a record that the others of its topic do not:"
+    " name a queue subscription instead, as with `--to TOPIC SUBSCRIPTION`",
+)
 _NO_MQTT_TOPIC = RequestRefused(
     "BAD_REQUEST", "MQTT clients cannot receive a record whose subject or key is no MQTT topic"
 )
@@ -158,8 +163,7 @@ class Destinations:
                 raise
             return refused
         if row.kind is not SubscriptionKind.QUEUE:
-            text = f"{topic.name} has no queue subscription {row.name}, but one of kind STREAM"
-            return RequestRefused("SUBSCRIPTION_NOT_FOUND", text)
+            return _FOR_A_STREAM
         if is_remnant(row):
             return QUEUE_DELETED
         return _Queue(topic, row, is_mqtt_queue(self._router.catalog, row))

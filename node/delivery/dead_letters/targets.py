@@ -24,11 +24,12 @@ from node.store.metadata.routing.model import (
 from node.store.metadata.subscription_names import named_subscription
 from node.store.metadata.topics.model import (
     Subscription,
+    SubscriptionKind,
     Topic,
     namespace_of,
 )
 from node.store.metadata.topics.names import DEAD_LETTER_QUEUE, escape, full_name
-from node.store.metadata.topics.subscription_settings import QueueSettings
+from node.store.metadata.topics.subscription_settings import QueueSettings, queue_settings
 
 ACTIVEMQ_ROUTE = LetterRoute(DEFAULT_EXCHANGE, DEAD_LETTER_QUEUE)
 
@@ -156,6 +157,15 @@ def named_subscriptions(catalog: TopicCatalog, topic: Topic) -> list[Subscriptio
         row
         for row in catalog.queues_of(topic.number)
         if row.name == _OWN_SUBSCRIPTION or row.subscription_id in ids
+    ]
+
+
+def senders_in(catalog: TopicCatalog, topic: Topic) -> list[Subscription]:
+    """Returns the subscriptions that can have dead letters: all queues, and some streams."""
+    return [
+        row
+        for row in catalog.consuming_subscriptions(topic.number)
+        if row.kind is SubscriptionKind.QUEUE or queue_settings(row.settings).dead_letter_topic
     ]
 
 

@@ -33,7 +33,13 @@ from node.store.metadata.topics.model import Subscription, SubscriptionKind, Top
 from node.store.replica.instance_sizes import Figure
 from node.store.replica.local import LocalReplica
 from node.store.replica.open_transactions import blocking_transaction
-from node.store.replica.progress import Progress, consumers_of, oldest_at_ms, read_progress
+from node.store.replica.progress import (
+    Progress,
+    blocking_record,
+    consumers_of,
+    oldest_at_ms,
+    read_progress,
+)
 from node.store.replica.shared_store import ParkedChange, SharedStore
 from node.store.shared.largest import LargestInstances
 from quorumq.v1 import admin_pb2 as pb
@@ -63,6 +69,7 @@ class SubscriptionReading:
     is_redis_group: bool = False
     given_up_records: int = 0
     failing_records: int = 0
+    blocking_record: pb.BlockingRecord | None = None
 
 
 @dataclass(slots=True)
@@ -157,6 +164,8 @@ def _read_subscription(
     position = machine.positions.get(known_id)
     if position is not None and (position.generation or position.mark):
         reading.consumers = len(reading.owners)
+    reading.blocking_record = blocking_record(local, known_id)
+    reading.failing_records = int(reading.blocking_record is not None)
     return reading, None
 
 

@@ -1,8 +1,9 @@
-"""Implements BrowseRecords and CancelRecords, which work on the records of a queue."""
+"""Implements BrowseRecords and CancelRecords, which work on single records of a subscription."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
 
 from cluster import features
 from node.base.filters.cel import FilterError, RecordFilter, search_filter
@@ -14,15 +15,18 @@ from node.delivery.queue.coverage import PacedFilter
 from node.delivery.queue.leader.leader_link import FindQueue
 from node.delivery.queue.leader.registry import view_queue
 from node.delivery.selectors import check_selector
+from node.delivery.stream.failure_leader import FailureLeader
 from node.delivery.subscriptions.browsed_pages import BrowsedPage
 from node.delivery.subscriptions.browsing import browse
-from node.delivery.subscriptions.consumers import queue_subscription
+from node.delivery.subscriptions.consumers import queue_subscription, subscription_of
+from node.delivery.subscriptions.other_readers import OtherReaders
 from node.delivery.subscriptions.partition_pages import chosen_partitions
 from node.log.read.offsets import Offsets, check_start
 from node.partition.commands import CancelRecords, PurgeQueue, QueueSought, RecordsCancelled
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter, propose
 from node.store.metadata.policies.queues import settings_with_policies
+from node.store.metadata.topics.model import SubscriptionKind
 from node.store.replica.local import LocalReplica
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.messaging_pb2 import SETTLEMENT_OUTCOME_NOT_FOUND, StartPosition
@@ -31,16 +35,25 @@ CANCELS_MAX = 1_000
 
 
 class AdminRecords:
-    """Serves both calls on any node, by asking the leaders of the queue's partitions."""
+    """Serves both calls on any node, by asking the leaders of the topic's partitions."""
 
     def __init__(
-        self, router: PartitionRouter, access: CatalogAccess, offsets: Offsets, find: FindQueue
+        self,
+        router: PartitionRouter,
+        access: CatalogAccess,
+        offsets: Offsets,
+        find: FindQueue,
+        stream_failures: FailureLeader,
+        other_readers: OtherReaders,
     ) -> None:
         self._router = router
         self._access = access
         self._offsets = offsets
         self._find = find
+        self._stream_failures = stream_failures
+        self._other_readers = other_readers
         self._cancel = router.offer("queue.cancel", self._cancel_here, changes=True)
+        self._skip = router.offer("stream.cancel", self._skip_here, changes=True)
         self._browse = router.offer("queue.browse", self._browse_here)
 
     async def browse_records(
@@ -94,7 +107,12 @@ class AdminRecords:
             raise bad_request(
                 "records", f"and dedup_ids: {count} given, 1 to {CANCELS_MAX} are allowed"
             )
-        topic, row = await queue_subscription(self._access, request, deadline)
+        topic, row = await subscription_of(self._access, request, deadline)
+        operation = self._cancel
+        if row.kind is SubscriptionKind.STREAM:
+            await self._router.ensure_cluster_version(features.STREAM_FAILURES)
+            await self._other_readers.check_cancellation(topic, row, deadline)
+            operation = self._skip
         by_partition: dict[int, pb.CancelRecordsRequest] = {}
         # Any partition may have stored a dedup id.
         everywhere = range(topic.partitions) if request.dedup_ids else ()
@@ -108,7 +126,7 @@ class AdminRecords:
 
         async def ask(partition: int) -> pb.CancelRecordsResponse:
             group_id = topic.group_ids[partition]
-            return await self._router.ask(group_id, self._cancel, by_partition[partition], deadline)
+            return await self._router.ask(group_id, operation, by_partition[partition], deadline)
 
         return _in_request_order(request, await ask_each(list(by_partition), ask))
 
@@ -144,33 +162,26 @@ class AdminRecords:
     async def _cancel_here(
         self, local: LocalReplica, request: pb.CancelRecordsRequest
     ) -> pb.CancelRecordsResponse:
-        """Returns a result for each of `records`, and for each known one of `dedup_ids`."""
         if request.waiting_dead_letters:
             count = await self._discard_letters_here(local, request.subscription)
             return pb.CancelRecordsResponse(discarded_dead_letters=count)
         await self._router.offer_machine_version(local, features.SCATTERED_REMOVALS)
         leader = self._find(local.group_id, request.subscription)
-        machine = local.store.machine
-        response = pb.CancelRecordsResponse()
-        for record in request.records:
-            response.results.add(partition=local.partition, offset=record.offset)
-        now_ms = local.store.stamp().log_time_ms
-        for dedup_id in request.dedup_ids:
-            stored = machine.dedup.find(dedup_id.encode(), machine.settings, now_ms)
-            if stored is not None:
-                response.results.add(
-                    partition=local.partition, offset=stored.base_offset, dedup_id=dedup_id
-                )
-        offsets = tuple(sorted({result.offset for result in response.results}))
-        if offsets:
+
+        async def cancel(offsets: tuple[int, ...]) -> Sequence[int]:
             command = CancelRecords(local.store.stamp(), request.subscription, offsets)
             reply = await propose(local, command)
             assert isinstance(reply, RecordsCancelled), f"{reply}"
             leader.changed()
-            outcomes = dict(zip(offsets, reply.outcomes, strict=True))
-            for result in response.results:
-                result.outcome = outcomes[result.offset]  # type: ignore[assignment]
-        return response
+            return reply.outcomes
+
+        return await _cancel_named(local, request, cancel)
+
+    async def _skip_here(
+        self, local: LocalReplica, request: pb.CancelRecordsRequest
+    ) -> pb.CancelRecordsResponse:
+        cancel = partial(self._stream_failures.cancel, local, request.subscription)
+        return await _cancel_named(local, request, cancel)
 
     async def _discard_letters_here(self, local: LocalReplica, subscription_id: str) -> int:
         leader = self._find(local.group_id, subscription_id)
@@ -183,6 +194,32 @@ class AdminRecords:
         assert isinstance(reply, QueueSought), f"{reply}"
         leader.changed()
         return reply.passed_records
+
+
+async def _cancel_named(
+    local: LocalReplica,
+    request: pb.CancelRecordsRequest,
+    cancel: Callable[[tuple[int, ...]], Awaitable[Sequence[int]]],
+) -> pb.CancelRecordsResponse:
+    """Returns a result for each of `records`, and for each known one of `dedup_ids`. `cancel`
+    returns an outcome for each offset."""
+    machine = local.store.machine
+    response = pb.CancelRecordsResponse()
+    for record in request.records:
+        response.results.add(partition=local.partition, offset=record.offset)
+    now_ms = local.store.stamp().log_time_ms
+    for dedup_id in request.dedup_ids:
+        stored = machine.dedup.find(dedup_id.encode(), machine.settings, now_ms)
+        if stored is not None:
+            response.results.add(
+                partition=local.partition, offset=stored.base_offset, dedup_id=dedup_id
+            )
+    offsets = tuple(sorted({result.offset for result in response.results}))
+    if offsets:
+        outcomes = dict(zip(offsets, await cancel(offsets), strict=True))
+        for result in response.results:
+            result.outcome = outcomes[result.offset]  # type: ignore[assignment]
+    return response
 
 
 async def _searched(

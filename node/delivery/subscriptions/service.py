@@ -20,7 +20,7 @@ from node.base.rpc.field_masks import merged, refuse_others, refuse_unknown_fiel
 from node.delivery.kafka_groups.locator import subscription_members
 from node.delivery.queue.pauses import QueuePauses
 from node.delivery.subscriptions.consumers import subscription_of
-from node.delivery.subscriptions.other_readers import refuse_ignored_settings
+from node.delivery.subscriptions.other_readers import OtherReaders
 from node.delivery.subscriptions.partition_pages import chosen_partitions
 from node.delivery.subscriptions.views import SubscriptionViews
 from node.log.read.offsets import Offsets, check_start
@@ -64,6 +64,7 @@ class AdminSubscriptions:
     offsets: Offsets
     views: SubscriptionViews
     pauses: QueuePauses
+    other_readers: OtherReaders
 
     # --- create ----------------------------------------------------------------------------------
 
@@ -171,6 +172,7 @@ class AdminSubscriptions:
         if (mask := without_declared_paths(request.update_mask)) is not None:
             settings.refuse_declared_fields(merged(current, request.config, mask), current)
         await self._enable_stream_controls(row.kind, request.config)
+        await self.other_readers.check_settings(topic, row, request.config, deadline)
         return topic, row
 
     async def _enable_stream_controls(self, kind: int, config: pb.SubscriptionConfig) -> None:
@@ -198,8 +200,6 @@ class AdminSubscriptions:
             if getattr(new, name) != getattr(old, name):
                 raise settings.bad_config(f"config.{name}", "is fixed at creation")
         settings.check(new, topic=request.topic)
-        if topic is not None:
-            refuse_ignored_settings(self.access.catalog, topic, row, request.config)
         return t.AlterSubscription(
             subscription_id=subscription_id,
             settings_version=row.settings_version,

@@ -282,7 +282,7 @@ class ImpactEstimator:
             return answer
         row = catalog.subscription_by_id(request.subscription_id)
         if row is not None and row.kind is SubscriptionKind.STREAM:
-            return losses.idle_stream_losses(local, row.subscription_id)
+            return losses.stream_losses(local, request)
         if catalog.is_passive(local.topic) or request.is_passive:
             queue = local.store.machine.queues.get(
                 stored_id(catalog, local, request.subscription_id)

@@ -152,13 +152,19 @@ class Estimate:
         self.questions.ask(topic, new.row, request)
 
     def add_stream(self, new_row: Subscription) -> None:
-        """A stream subscription loses its unread messages only if it is deleted for being idle."""
+        """A stream subscription loses unread messages if it is deleted for being idle, or if
+        retention deletes them during a pause."""
         old_row = self.old.subscription(new_row.number)
         topic = self.old.topic(new_row.topic)
+        if old_row is None or topic is None:
+            return
+        request = PartitionImpactRequest()
         expiry_ms = idle_expiry_ms(new_row.settings)  # 0 means that it never expires.
-        if old_row and topic and 0 < expiry_ms < (idle_expiry_ms(old_row.settings) or inf):
-            request = PartitionImpactRequest(limits={"idle_expiry_ms": expiry_ms})
-            self.questions.ask(topic, new_row, request)
+        if 0 < expiry_ms < (idle_expiry_ms(old_row.settings) or inf):
+            request.limits.idle_expiry_ms = expiry_ms
+        old = QueueVersion(self.old, old_row)
+        self._pause_losses.add(topic, old, QueueVersion(self.new, new_row), request)
+        self.questions.ask(topic, new_row, request)
 
     async def add_activated_topic(self, topic: Topic) -> None:
         """Nothing has been removed from a restored or mirrored topic so far. Every limit therefore

@@ -45,13 +45,25 @@ def stream_deadline_losses(local: LocalReplica) -> PartitionImpact | None:
     )
 
 
-def idle_stream_losses(local: LocalReplica, subscription_id: str) -> PartitionImpact:
-    """Counts the unread records of a stream subscription that gets an idle expiry."""
-    machine = local.store.machine
-    losses = PartitionImpact()
-    if subscription_id not in machine.positions.owners:
-        _add_expiry(losses, machine.count_records(machine.done_below(subscription_id)))
+def stream_losses(local: LocalReplica, request: PartitionImpactRequest) -> PartitionImpact:
+    """Counts the unread records of a stream subscription that an idle expiry deletes, or that will
+    be too old when a pause ends."""
+    store = local.store
+    machine = store.machine
+    position = machine.done_below(request.subscription_id)
+    aged = machine.count_records(position, _aged_end(store, _rules_of(request)))
+    losses = _losses(request, {TTL: aged} if aged else {})
+    is_used = request.subscription_id in machine.positions.owners
+    if request.limits.HasField("idle_expiry_ms") and not is_used:
+        _add_expiry(losses, machine.count_records(position))
     return losses
+
+
+def _aged_end(store: PartitionStore, limits: QueueRules) -> int:
+    """Returns the offset from which no message is old enough to expire."""
+    if limits.message_ttl_ms is None:
+        return 0
+    return store.offset_appended_at(store.stamp().wall_time_ms - limits.message_ttl_ms + 1)
 
 
 async def first_subscription_losses(
@@ -122,9 +134,7 @@ async def _count_removed(scan: BacklogScan, pending: int) -> tuple[dict[str, int
     """Returns how many messages each setting removes, and False if that is only a bound."""
     store = scan.local.store
     limits = scan.limits
-    aged_end = 0  # No later message is old enough to expire.
-    if limits.message_ttl_ms is not None:
-        aged_end = store.offset_appended_at(store.stamp().wall_time_ms - limits.message_ttl_ms + 1)
+    aged_end = _aged_end(store, limits)
     aged = store.machine.count_records(scan.queue.done_below, aged_end)
     bounds = _upper_bounds(limits, pending, aged)
     if not (bounds or (pending and scan.counts_deadlines)):

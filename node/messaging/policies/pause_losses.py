@@ -15,7 +15,7 @@ from node.messaging.policies.questions import Questions
 from node.messaging.policies.report import ImpactReport
 from node.store.metadata.policies.topics import effective_settings
 from node.store.metadata.protection import subscription_protection
-from node.store.metadata.topics.model import Topic
+from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.store.metadata.topics.subscription_settings import QueueRules, QueueSettings
 from node.store.metadata.topics.topic_settings import TopicSettings
 from node.v1.policies_pb2 import PartitionImpactRequest
@@ -53,7 +53,7 @@ class PauseLosses:
         storage = effective_settings(self.change.new, self.change.new.topic(topic.number) or topic)
         # A counted loss would make a protection refuse the pause, which deletes nothing by itself.
         may_count = not subscription_protection(self.change.old, old.row)
-        for limit in (*_queue_limits(new.settings), *_topic_limits(storage)):
+        for limit in (*_queue_limits(new.settings), *_topic_limits(storage, new.row)):
             warning = f"during the pause, {limit.effect}"
             # The leaders count it as a TTL, so the two must do the same to a message.
             is_like_ttl = limit.deletes != new.settings.gives_up_expired
@@ -92,9 +92,10 @@ def _length_limit(settings: QueueSettings, rules: QueueRules, setting: str, size
     return _Limit(setting, effect, deletes)
 
 
-def _topic_limits(storage: TopicSettings) -> list[_Limit]:
+def _topic_limits(storage: TopicSettings, row: Subscription) -> list[_Limit]:
     limits = []
-    if (age_ms := storage.retention_ms) and not storage.retention_keeps_backlog:
+    is_spared = storage.retention_keeps_backlog and row.kind is SubscriptionKind.QUEUE
+    if (age_ms := storage.retention_ms) and not is_spared:
         effect = f"retention deletes messages after {shown_duration(age_ms, is_exact=True)}"
         limits.append(_Limit("retention_ms", effect, deletes=True, age_ms=age_ms))
     if storage.retention_bytes:

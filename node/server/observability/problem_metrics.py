@@ -20,6 +20,7 @@ from node.api.admin.problems.mirrors import add_verdict
 from node.api.admin.problems.service import judged_cluster
 from node.api.admin.service import AdminService
 from node.api.context import RequestContext
+from node.base.blocking_text import position_of
 from node.base.rpc.errors import RequestRefused
 from node.messaging.mirrors.service import MirrorService
 from node.server.observability.families import gauge
@@ -31,15 +32,18 @@ logger = logging.getLogger(__name__)
 SERIES_PER_KIND_MAX = 200
 _WAIT_S = 1.0
 _VALID_S = 300.0  # Scrapes may be minutes apart.
+_LABELS = "kind", "node_id", "topic", "subscription", "mirror", "record"
 
 
 def problem_gauge(problems: Iterable[pb.Problem]) -> Metric:
-    series = {
-        (one.kind, one.node_id or "", one.topic, one.subscription, one.mirror): one.value
-        for one in problems
-    }
+    series = {_labels_of(one): one.value for one in problems}
     meaning = "Size of each current problem, by its kind. Only the controller's leader reports it."
-    return gauge("problem", meaning, series, "kind", "node_id", "topic", "subscription", "mirror")
+    return gauge("problem", meaning, series, *_LABELS)
+
+
+def _labels_of(one: pb.Problem) -> tuple[object, ...]:
+    record = position_of(one.blocking_record) if one.HasField("blocking_record") else ""
+    return one.kind, one.node_id or "", one.topic, one.subscription, one.mirror, record
 
 
 @dataclass(eq=False, repr=False)

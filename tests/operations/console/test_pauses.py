@@ -1,4 +1,4 @@
-"""Pauses, resumes and throttles a queue in the console."""
+"""Pauses, resumes and throttles a queue in the console, and pauses a stream."""
 
 import pytest
 from playwright.async_api import expect
@@ -28,6 +28,29 @@ async def test_a_pause_warns_of_a_ttl_and_ends_with_a_rate_limit(console, client
     await console.submit("Save", {"Rate limit": ""})
     await console.shows("payments has no rate limit.")
     assert not (await client.routing.get_queue("payments")).HasField("controls")
+
+
+async def test_a_blocked_stream_is_paused_and_its_failing_record_cancelled(console, client):
+    await client.admin.create_topic("postings")
+    await client.admin.create_subscription("postings", "ledger", kind="stream", retry_delay_ms=500)
+    await client.send("postings", b"invalid")
+    async with client.consumer("postings", "ledger") as consumer:
+        for _ in range(8):
+            (await anext(consumer)).retry(reason="no cents")
+        await console.open("subscriptions/postings/ledger")
+        await console.press("Pause")
+        await console.submit("Pause")
+        await console.shows("Deliveries are paused.")
+        await console.shows("after 8 failed attempts: no cents")
+        await console.follow("View failing records")
+        await console.press("Cancel", console.row("Partitions", "no cents"))
+        await console.submit("Cancel record")
+        await console.shows("Cancelled the record.")
+        await console.press("Resume")
+        await console.submit("Resume")
+        await console.shows("Resumed")
+    described = await client.admin.describe_subscription("postings", "ledger")
+    assert (described.partitions[0].ack_floor, described.subscription.controls.paused) == (1, False)
 
 
 async def test_editing_a_policy_keeps_its_pause(console, client):

@@ -67,3 +67,22 @@ async def test_a_pause_does_not_expose_a_clients_own_subscription_to_pruning(roo
     await client.admin.create_subscription("orders", "g", kind="queue", leased_records_max=10**6)
     await client.admin.alter_subscription("orders", "g", paused=True)
     assert await root.drift("topics: [{name: orders}]", prunes=True) == set()
+
+
+@as_root
+async def test_a_stream_has_a_limit_from_its_file_and_keeps_its_pause(root):
+    file = """
+    topics: [{name: orders}, {name: failed}]
+    subscriptions: [{name: ledger, topic: orders, kind: stream%s}]
+    """
+    limited = file % ", dead_letter_topic: failed, failed_attempts_max: 3"
+    await root.apply(file % "")
+    await root.client.admin.alter_subscription("orders", "ledger", paused=True)
+    await root.apply(limited)
+    assert await root.drift(limited) == set()
+    (stream,) = await root.client.admin.list_subscriptions("orders")
+    assert (stream.config.failed_attempts_max, stream.controls.paused) == (3, True)
+    assert await root.drift(await root.export()) == set()
+    await root.apply(file % ", paused: false")
+    (stream,) = await root.client.admin.list_subscriptions("orders")
+    assert (stream.config.dead_letter_topic, stream.controls.paused) == ("", False)

@@ -214,3 +214,38 @@ def test_an_abandoned_group_is_deleted_unless_it_has_offsets(monkeypatch):
         ] == ["live"]
 
     with_api.run(scenario, nodes=1)
+
+
+@with_api(nodes=1)
+async def test_a_group_refuses_the_controls_that_only_native_consumers_obey(cluster):
+    api, member = api_of(cluster), SimulatedMember(cluster)
+    await filled_topic(cluster, partitions=1)
+    await member.enter()
+    await member.commit(2)
+    cancellation = admin.CancelRecordsRequest(**NAMED, records=[{"offset": 3}])
+
+    def alter(**config):
+        request = admin.AlterSubscriptionRequest(topic=TOPIC, name="billing", config=config)
+        return api.admin.alter_subscription(request, ANYONE)
+
+    async def check_refusals():
+        with refused("BAD_CONFIG", "Kafka consumer group.*cannot be paused"):
+            await alter(paused=True)
+        with refused("BAD_CONFIG", "reports no failed attempts"):
+            await alter(dead_letter_topic="failed")
+        with refused("BAD_REQUEST", "with a seek"):
+            await api.admin.cancel_records(cancellation, ANYONE)
+
+    await check_refusals()
+    await member.leave()
+    await check_refusals()  # A Kafka consumer can also read and commit without being a member.
+    async with subscribe(api, pb.OpenSession(**NAMED, window_records=10), ANYONE):
+        await asyncio.sleep(3)
+        await api.admin.cancel_records(cancellation, ANYONE)
+        assert (await alter(paused=True)).subscription.controls.paused
+    await asyncio.sleep(40)  # The native consumer's session ends.
+    member = SimulatedMember(cluster)
+    with fails("INCONSISTENT_GROUP_PROTOCOL"):
+        await member.join()
+    await alter(paused=False)
+    await member.enter()

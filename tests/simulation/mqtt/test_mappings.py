@@ -195,3 +195,22 @@ async def test_kafkas_hash_and_the_client_id_apply_to_every_qos_and_to_wills(clu
             ("unit", "C"),
             ("mqtt-client-id", "device"),
         ]
+
+
+@pytest.mark.longer
+@administered
+async def test_a_mapping_obeys_a_pause_and_refuses_to_skip_a_record(cluster, client):
+    mapping = "data", service.SUBSCRIPTION
+    await client.admin.create_topic("data")
+    await client.mqtt.set_mapping("d/#", topic="data")
+    listener = await cluster.connect("listener")
+    await listener.subscribe("#")
+    await client.admin.alter_subscription(*mapping, paused=True)
+    await client.send("data", b"held", key=b"d/1")
+    assert await received(listener, within_s=5) == []
+    with pytest.raises(errors.InvalidRequest, match="an MQTT mapping"):
+        await client.admin.cancel_records(*mapping, [(0, 0)])
+    with pytest.raises(errors.InvalidRequest, match="an MQTT mapping"):
+        await client.admin.alter_subscription(*mapping, dead_letter_topic="failed")
+    await client.admin.alter_subscription(*mapping, paused=False)
+    assert await received(listener) == [("d/1", b"held")]

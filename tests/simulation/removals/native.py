@@ -60,6 +60,9 @@ def _removals(send):
         return {"topic": scene.topic, "before": [{"partition": 0, "offset": offset}]}
 
     purge = partial(row, "Purge", removes=t.backlog, count="purged_records")
+    cancel = partial(
+        Row, "CancelRecords", partial(_cancel, send), t.only(3, 4), protection=Protection.ALLOWS
+    )
     return [
         row("DeleteQueue", _named, t.everything, count="deleted_messages"),
         row("DeleteQueue", _forced, t.everything, note="force", on=(Queue, scenes.StreamQueue)),
@@ -88,7 +91,8 @@ def _removals(send):
             note="dead letters",
             protection=Protection.ALWAYS_REFUSES,
         ),
-        Row("CancelRecords", partial(_cancel, send), t.only(3, 4), protection=Protection.ALLOWS),
+        cancel(),
+        cancel(note="stream", on=(Stream,)),
     ]
 
 

@@ -15,6 +15,7 @@ from tests.simulation.api.declared import Declared
 LIMIT_MS = 4_000  # The messages have exceeded this TTL or retention when the call is made.
 MESSAGES = range(8)  # Each is the offset and the body of a message.
 FOREIGN = range(100, 103)  # the bodies of another queue's messages
+_ASSIGNMENT_MS = 3_000  # A stream's consumer gets its partition sooner.
 _KEPT = frozenset({0, 1})
 _DELAYED = frozenset({4})
 
@@ -176,8 +177,8 @@ class Scene:
             operation = latest
         return operation
 
-    async def _read(self, start="earliest"):
-        async with self.native.reader(self.topic, start=start, follow=False) as reader:
+    async def _read(self):
+        async with self.native.reader(self.topic, start="earliest", follow=False) as reader:
             self.readable |= {int(one.value) async for one in reader}
 
 
@@ -248,15 +249,16 @@ class LargeTopic(Topic):
 
 
 class Stream(Subscription):
-    """Is a stream subscription, which has the records from its committed position on."""
+    """Is a stream subscription, which has the records that its next consumer gets."""
 
     kind = "stream"
-    lacks = Condition.KEPT_LETTERS | Condition.PAUSED | Condition.DELAYED
+    lacks = Condition.KEPT_LETTERS | Condition.DELAYED
 
     async def consume(self):
         with suppress(NotFound):
-            positions = await self.native.admin.positions(self.topic, self.subscription)
-            await self._read(positions[0].position)
+            async with self.native.consumer(self.topic, self.subscription) as consumer:
+                while records := await consumer.getmany(100, timeout_ms=_ASSIGNMENT_MS):
+                    self.readable |= {int(one.value) for one in records}
 
     async def consume_kept_letters(self):
         """It has none."""
@@ -264,6 +266,8 @@ class Stream(Subscription):
 
 class BareTopic(Stream):
     """Has no subscription, so that only its own settings keep its records."""
+
+    lacks = Stream.lacks | Condition.PAUSED
 
     async def create(self):
         await self._create_topic()

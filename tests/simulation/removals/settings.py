@@ -117,7 +117,13 @@ _SUBSCRIPTION_ROWS = [
     _subscription(
         {"paused": True, "paused_until_ms": 10**12, "rate_limit": 999, "rate_period_ms": 1_000}
     ),
-    _subscription({"revoke_timeout_ms": 0}, on=(Stream,)),
+    _subscription(
+        {"revoke_timeout_ms": 0, "paused": True, "paused_until_ms": 10**12}, on=(Stream,)
+    ),
+    _subscription(
+        {"dead_letter_topic": "missing", "failed_attempts_max": 1, "retry_delay_ms": 1},
+        on=(Stream,),
+    ),
     _subscription(
         {
             **{"lease_ms": 1_000, "lease_total_ms_max": 1_000, "leased_records_max": 1},

@@ -81,6 +81,12 @@ def test_a_queue_obeys_its_pauses_and_its_rate_limit(seed):
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(20))
+def test_a_stream_skips_only_the_records_that_it_is_told_to(seed):
+    assert run_seed(seed, "stream_failures").failure() == ""
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", range(20))
 def test_a_jms_reply_reaches_only_its_requester_and_its_queue_ends(seed):
     report = run_seed(seed, "jms_requests")
     assert report.failure() == ""

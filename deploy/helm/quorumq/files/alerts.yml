@@ -205,6 +205,12 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "A record has been unsettled in {{ $labels.topic }} ({{ $labels.subscription }}) for {{ $value | humanizeDuration }}: its consumers hang, fail or are too slow. `quorumq session list` shows who holds how many, `quorumq record browse` which fail."
+      - alert: QuorumqStreamBlocked
+        expr: max by (job, topic, subscription, record) (quorumq_problem{kind="stream_blocked"})
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "The record {{ $labels.record }} holds back its partition of {{ $labels.topic }} ({{ $labels.subscription }}) after {{ $value | humanize }} failed attempts. `quorumq cluster health` says why it fails, and `quorumq record cancel` skips it."
       - alert: QuorumqTransactionStalls
         # It begins at 2 minutes. Where transactions are meant to stay open longer, as Flink's do between checkpoints, add a limit in seconds.
         expr: max by (job, topic) (quorumq_problem{kind="transaction_stalls"})

@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Iterator
 
 from node.api.admin.problems.model import NOTICE, WARNING, problem
+from node.base.blocking_text import blocking_remedy
 from node.base.control_text import described_limit, described_pause
 from node.base.rpc.readable_names import readable
 from node.base.units import counted, shown_duration
@@ -18,6 +19,8 @@ _GROWTH_RECORDS_MIN = 100
 _UNSETTLED_MS_MAX = 30 * 60_000
 _TRANSACTION_MS_MAX = 120_000
 _DEAD_LETTER_MS_MAX = 10_000
+_BLOCKING_ATTEMPTS_MIN = 5
+_BLOCKING_MS_MIN = 5_000
 _LOSS_SHOWN_MS = 5 * 60_000
 
 
@@ -41,7 +44,10 @@ def subscription_problems(
 ) -> Iterator[pb.Problem]:
     """`dead_letters` is the count of its topic. `earlier_peak` is its largest backlog in the
     minutes before the last BEHIND_MS, which is needed only if it `is_behind`."""
-    if count := one.failing_records:
+    is_blocked = _is_blocked(one, now_ms)
+    if is_blocked:
+        yield _blocking_problem(one)
+    elif (count := one.failing_records) and one.kind == pb.SUBSCRIPTION_KIND_QUEUE:
         summary = f"{counted(count, 'failing record')} in {_label(one)}"
         advice = "They are being retried. Trace one to read why its attempts failed"
         yield problem("failing_records", NOTICE, summary, advice, value=count)
@@ -50,7 +56,7 @@ def subscription_problems(
     yield from _dead_letter_problems(one)
     if one.controls.paused:
         yield _pause_problem(one, now_ms)
-    else:
+    elif not (is_blocked and one.consumers):  # More consumers would not help.
         yield from _backlog_problems(one, dead_letters, earlier_peak)
     count = one.retention_dropped_records
     if count and now_ms - one.retention_dropped_at_ms < _LOSS_SHOWN_MS:
@@ -63,6 +69,36 @@ def is_behind(one: pb.SubscriptionStatistics) -> bool:
     """Returns whether the backlog is too old to come from a burst or a pause between commits."""
     is_large = one.backlog_records - one.delayed_records >= _GROWTH_RECORDS_MIN
     return is_large and one.oldest_unsettled_ms > BEHIND_MS
+
+
+def _is_blocked(one: pb.SubscriptionStatistics, now_ms: int) -> bool:
+    """Returns whether a stream's record has failed for longer than a few retries take."""
+    if not one.HasField("blocking_record"):
+        return False
+    record = one.blocking_record
+    if record.is_given_up and now_ms - record.last_failed_at_ms > _DEAD_LETTER_MS_MAX:
+        return True
+    failing_ms = now_ms - record.first_failed_at_ms
+    if record.failed_attempts >= _BLOCKING_ATTEMPTS_MIN:
+        return failing_ms >= _BLOCKING_MS_MIN
+    return failing_ms > BEHIND_MS and is_behind(one)
+
+
+def _blocking_problem(one: pb.SubscriptionStatistics) -> pb.Problem:
+    record = one.blocking_record
+    attempts = counted(record.failed_attempts, "failed attempt")
+    summary = (
+        f"the record at offset {record.offset} holds back partition {record.partition} of"
+        f" {_label(one)} after {attempts}"
+    )
+    advice = blocking_remedy(one.topic, one.name, record)
+    if not one.dead_letter_topic:
+        advice += ". With a dead-letter topic, the subscription gives up such records by itself"
+    if one.failing_records > 1:
+        advice += f". `subscription describe` lists the records of {one.failing_records} partitions"
+    blocked = problem("stream_blocked", WARNING, summary, advice, value=record.failed_attempts)
+    blocked.blocking_record.CopyFrom(record)
+    return blocked
 
 
 def _backlog_problems(

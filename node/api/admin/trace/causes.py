@@ -59,11 +59,15 @@ def explain_removal(delivery: pb.DeliveryTrace, account: Account | None) -> Remo
     """Adds the cause for which the subscription has lost the record, if that is remembered."""
     removed = None if account is None else account.history.find(delivery.offset)
     if removed is not None:
-        delivery.MergeFrom(pb.DeliveryTrace(removal_cause=f"REMOVAL_CAUSE_{removed.cause.name}"))
+        set_cause(delivery, removed.cause)
         delivery.notes.append(
             f"It was {outcome(removed.cause, removed.is_dead_letter)}, {_when(removed)}."
         )
     return removed
+
+
+def set_cause(delivery: pb.DeliveryTrace, cause: Cause) -> None:
+    delivery.MergeFrom(pb.DeliveryTrace(removal_cause=f"REMOVAL_CAUSE_{cause.name}"))
 
 
 def is_covered(account: Account | None, offset: int) -> bool:

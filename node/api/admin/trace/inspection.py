@@ -12,8 +12,16 @@ from node.api.admin.trace.causes import (
     explain_removal,
     is_covered,
     outcome,
+    set_cause,
 )
-from node.api.admin.trace.waits import Subject, prepared_waits, queue_waits, transaction_waits
+from node.api.admin.trace.waits import (
+    Subject,
+    blocking_wait,
+    pause_waits,
+    prepared_waits,
+    queue_waits,
+    transaction_waits,
+)
 from node.base.records.batches import records_of
 from node.base.work.pace import paced
 from node.delivery.dead_letters import provenance
@@ -23,7 +31,7 @@ from node.delivery.queue.coverage import is_excluded, precedes_start
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.redis_groups import views as named
 from node.log.redis_streams.index import shown_id
-from node.partition.accounts.account import Account, Cause
+from node.partition.accounts.account import Account, Cause, RemovedRange
 from node.partition.accounts.balance import NO_TARGET
 from node.partition.queues.lease_deadlines import deadline_of
 from node.partition.queues.queue import Queue
@@ -37,7 +45,7 @@ from node.store.metadata.topics.model import Subscription, SubscriptionKind
 from node.store.metadata.topics.subscription_settings import QueueRules
 from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica.local import LocalReplica
-from node.store.replica.progress import sessionless_consumers_of, stream_position
+from node.store.replica.progress import blocking_record, sessionless_consumers_of, stream_position
 from node.store.replica.rows import produced_index
 from node.store.storage.record_index import RecordRow
 from node.v1 import monitoring_pb2 as own
@@ -237,7 +245,7 @@ class Inspection:
         elif stored.addressee not in ("", known_id):
             delivery.state = pb.TRACE_STATE_NOT_ADDRESSED
         elif row.kind is SubscriptionKind.STREAM:
-            self._inspect_stream(delivery, known_id, member_id)
+            self._inspect_stream(inspected, row, known_id, member_id)
         elif queue is None:
             delivery.notes.append("Delivery has not started in this partition yet.")
         elif self.offset in queue.cancelled:
@@ -270,22 +278,39 @@ class Inspection:
         return next((one.member_id for one, assigned in members if partition in assigned), "")
 
     def _inspect_stream(
-        self, delivery: pb.DeliveryTrace, subscription_id: str, member_id: str
+        self, inspected: own.Inspected, row: Subscription, subscription_id: str, member_id: str
     ) -> None:
+        delivery = inspected.delivery
         machine = self.local.store.machine
         delivery.position = stream_position(machine, subscription_id)
         if (owner := machine.positions.owners.get(subscription_id)) is not None:
             delivery.holder.session_id = owner.session_id
         elif member_id:
             delivery.holder.session_id = member_id
+        failures = machine.failures.of(subscription_id)
         if delivery.position > self.offset:
             delivery.state = pb.TRACE_STATE_PASSED
-            explain_removal(delivery, machine.account_of(subscription_id))
-            return
-        delivery.state = pb.TRACE_STATE_WAITING
+            account = machine.account_of(subscription_id)
+            removed = explain_removal(delivery, account)
+            inspected.may_be_given_up = _may_be_stream_letter(account, removed, self.offset)
+        elif (cause := failures.skipped.get(self.offset)) is not None:
+            delivery.state = pb.TRACE_STATE_SETTLED
+            inspected.may_be_given_up = cause is not Cause.CANCELLATION
+            set_cause(delivery, cause)
+            delivery.notes.append(f"It was {outcome(cause, inspected.may_be_given_up)}.")
+        else:
+            delivery.state = pb.TRACE_STATE_WAITING
+            self._add_stream_waits(delivery, row, subscription_id)
+
+    def _add_stream_waits(
+        self, delivery: pb.DeliveryTrace, row: Subscription, subscription_id: str
+    ) -> None:
+        machine = self.local.store.machine
         if self.offset >= machine.stable_offset:
             delivery.waits.extend(transaction_waits(machine, self.offset))
             return
+        delivery.waits.extend(pause_waits(settings_with_policies(self._catalog, row), self.now_ms))
+        self._add_stream_failure(delivery, row, subscription_id)
         staging = machine.positions.staged_by(subscription_id)
         delivery.waits.extend(prepared_waits(machine, staging, "A new position"))
         if not delivery.holder.session_id:
@@ -296,10 +321,27 @@ class Inspection:
                     " partitions are committed up to their boundary offsets."
                 )
             delivery.waits.add(reason=pb.WAIT_REASON_NO_CONSUMER, message=text)
-        else:
+        elif not delivery.failed_attempts:
             ahead = machine.count_records(delivery.position, self.offset)
             text = f"The owner has not committed it. Uncommitted records before it: {ahead}."
             delivery.waits.add(reason=pb.WAIT_REASON_IN_LINE, message=text)
+
+    def _add_stream_failure(
+        self, delivery: pb.DeliveryTrace, row: Subscription, subscription_id: str
+    ) -> None:
+        """Adds the record's own failures, and the failing record that holds back the position."""
+        failures = self.local.store.machine.failures.of(subscription_id)
+        if (failing := failures.failing.get(self.offset)) is not None:
+            _add_history(delivery, failing.history)
+            delivery.ClearField("delivery_count")
+            if failing.letter_number:
+                delivery.state = pb.TRACE_STATE_DEAD_LETTERING
+                delivery.dead_letter.at_ms = delivery.attempts[-1].at_ms
+                delivery.dead_letter.reason = delivery.attempts[-1].reason
+        blocking = blocking_record(self.local, subscription_id)
+        topic = self._catalog.topic(row.topic)
+        if blocking is not None and topic is not None and blocking.offset <= self.offset:
+            delivery.waits.append(blocking_wait(topic.name, row.name, blocking, self.offset))
 
     def _inspect_settled(
         self, inspected: own.Inspected, row: Subscription, queue: Queue, stored: _Stored
@@ -349,6 +391,8 @@ class Inspection:
                 removed.is_dead_letter or removed.cause is Cause.REDRIVE
             )
             inspected.may_be_given_up = is_letter or not is_known or queue.seeks > 0
+        elif queue is None:
+            inspected.may_be_given_up = _may_be_stream_letter(account, removed, self.offset)
         if account is not None and is_known and removed is None:
             ends = ["acknowledged"]
             if may_be_filtered and account.filtered:
@@ -456,6 +500,16 @@ def _possible_removals(
     if rules is not None and rules.drops_head:
         removals.append(f"{verb} at the length limit")
     return removals
+
+
+def _may_be_stream_letter(
+    account: Account | None, removed: RemovedRange | None, offset: int
+) -> bool:
+    if removed is not None:
+        return removed.is_dead_letter
+    if account is None or is_covered(account, offset):
+        return False
+    return any(is_dead_letter for _, is_dead_letter in account.totals or ())
 
 
 def _starts_earliest(row: Subscription) -> bool:

@@ -147,7 +147,7 @@ class Tracer:
                 delivery.partition = partition
             if row.kind is SubscriptionKind.STREAM:
                 await self._name_owner(topic, row, delivery)
-            elif delivery.state == pb.TRACE_STATE_DEAD_LETTERING:
+            if delivery.state == pb.TRACE_STATE_DEAD_LETTERING:
                 self._explain_transit(row, partition, inspected)
             elif inspected.may_be_given_up:
                 position = await self._find_links(trace, topic, partition, row, inspected)
@@ -348,6 +348,8 @@ class Tracer:
         if is_routed or not name:
             if not inspected.is_staying_letter:
                 delivery.notes.append(_IS_ROUTED if is_routed else _HAS_NO_TARGET)
+        elif row.kind is SubscriptionKind.STREAM:
+            return  # Its partition knows why the letter waits.
         elif target is None or self._router.lacks_leader(
             target, partition % target.initial_partitions
         ):
@@ -422,8 +424,7 @@ def _explain_missing_link(
 
 
 def _dead_letter_topic(row: Subscription) -> str:
-    is_queue = row.kind is SubscriptionKind.QUEUE
-    name = queue_settings(row.settings).dead_letter_topic if is_queue else ""
+    name = queue_settings(row.settings).dead_letter_topic
     return name and full_name(name)
 
 

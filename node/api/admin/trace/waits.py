@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from zlib import crc32
 
+from node.base.blocking_text import blocking_remedy
 from node.base.control_text import shown_rate
 from node.base.filters.jms_fields import selector_lookup
 from node.base.filters.selector import compile_selector
@@ -51,9 +52,7 @@ def queue_waits(
 ) -> list[pb.TraceWait]:
     """Returns every known reason to wait. Without `leader`, only replicated state is used.
     `sessionless_consumers` counts the Redis and MQTT clients, which `leader` does not list."""
-    waits = [*_time_waits(subject, settings)]
-    if settings.is_paused(subject.now_ms):
-        waits.append(_pause_wait(settings))
+    waits = [*_time_waits(subject, settings), *pause_waits(settings, subject.now_ms)]
     if leader is not None:
         waits += _policy_waits(subject, leader)
         waits += _group_waits(subject, leader)
@@ -81,10 +80,30 @@ def queue_waits(
     return waits
 
 
-def _pause_wait(settings: QueueSettings) -> pb.TraceWait:
-    until_ms = None if settings.pause_end_ms == UNTIL_RESUMED else settings.pause_end_ms
-    text = "Deliveries are paused."
-    return pb.TraceWait(reason=pb.WAIT_REASON_PAUSED, message=text, until_ms=until_ms)
+def pause_waits(settings: QueueSettings, now_ms: int) -> Iterator[pb.TraceWait]:
+    if settings.is_paused(now_ms):
+        until_ms = None if settings.pause_end_ms == UNTIL_RESUMED else settings.pause_end_ms
+        text = "Deliveries are paused."
+        yield pb.TraceWait(reason=pb.WAIT_REASON_PAUSED, message=text, until_ms=until_ms)
+
+
+def blocking_wait(
+    topic: str, subscription: str, blocking: pb.BlockingRecord, offset: int
+) -> pb.TraceWait:
+    """Explains a stream's blocking record in the trace of itself or of the one at `offset`."""
+    if blocking.offset < offset:
+        text = (
+            f"The position waits for the failing record at offset {blocking.offset}. This one may"
+            " have been processed already."
+        )
+        reason = pb.WAIT_REASON_BEHIND_FAILING_RECORD
+        return pb.TraceWait(reason=reason, message=text, behind_offset=blocking.offset)
+    remedy = blocking_remedy(topic, subscription, blocking)
+    text = f"It has failed, and holds back the partition's position. {remedy}."
+    reason = pb.WAIT_REASON_RETRY_BACKOFF
+    if blocking.is_given_up:
+        reason = pb.WAIT_REASON_DEAD_LETTER_TOPIC_UNAVAILABLE
+    return pb.TraceWait(reason=reason, message=text)
 
 
 def _expires_at_ms(subject: Subject, settings: QueueSettings) -> int:

@@ -25,7 +25,7 @@ from node.api.auth.forwards.endpoints import (
 )
 from node.base.rpc.errors import ignoring
 from node.base.work.steps import Steps
-from node.delivery.dead_letters.targets import address_of
+from node.delivery.dead_letters.targets import address_of, senders_in
 from node.messaging.queues.transient.directory import TransientDirectory
 from node.messaging.routing.router import resource_of
 from node.store.metadata.catalog import TopicCatalog
@@ -73,7 +73,7 @@ def _exchange_routes(catalog: TopicCatalog, endpoint: Endpoint) -> Routes:
 
 
 def _queue_routes(catalog: TopicCatalog, endpoint: Endpoint) -> Steps[Routes]:
-    """Takes a step for each queue subscription, of which a topic may have many."""
+    """Takes a step for each subscription, of which a topic may have many."""
     forwards = list[Forward]()
     following = list[Endpoint]()
     queue = catalog.object_by_name(QUEUE_KIND, endpoint.resource)
@@ -82,17 +82,17 @@ def _queue_routes(catalog: TopicCatalog, endpoint: Endpoint) -> Steps[Routes]:
         following.append(topic_endpoint(stored_in.name))
     if queue is not None and not queue.topic_id:
         forwards += _exclusive_dead_letters(catalog, endpoint, queue)
-    rows = _queues(catalog, endpoint)
+    rows = _senders(catalog, endpoint)
     for row in rows:
         forwards += _dead_letters(catalog, endpoint, row)
         yield
     following += (one.target for one in forwards)
-    return Routes(tuple(forwards), following, is_outdated=rows != _queues(catalog, endpoint))
+    return Routes(tuple(forwards), following, is_outdated=rows != _senders(catalog, endpoint))
 
 
-def _queues(catalog: TopicCatalog, endpoint: Endpoint) -> list[Subscription]:
+def _senders(catalog: TopicCatalog, endpoint: Endpoint) -> list[Subscription]:
     topic = catalog.topic_by_name(endpoint.resource)
-    return [] if topic is None or is_inert(topic) else catalog.queues_of(topic.number)
+    return [] if topic is None or is_inert(topic) else senders_in(catalog, topic)
 
 
 def _dead_letters(catalog: TopicCatalog, source: Endpoint, row: Subscription) -> list[Forward]:

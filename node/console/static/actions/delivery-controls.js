@@ -38,6 +38,9 @@ function rateText({ rate_limit, rate_period_ms }) {
   return `${rate_limit}/${period}`;
 }
 
+/** @param {Api.SubscriptionInfo} subscription */
+const canBeLimited = ({ config }) => config.kind === "SUBSCRIPTION_KIND_QUEUE";
+
 /** @param {string} source */
 const by = (source) => (source ? ` by ${source}` : "");
 
@@ -67,7 +70,8 @@ export function controlButtons(subscription, label, allowed) {
     subscription.controls?.paused
       ? button("Resume", () => resume(subscription, label), { allowed })
       : button("Pause", () => pause(subscription, label), { allowed }),
-    button("Throttle", () => throttle(subscription, label), { allowed }),
+    canBeLimited(subscription) &&
+      button("Throttle", () => throttle(subscription, label), { allowed }),
   ];
 }
 
@@ -110,8 +114,10 @@ function pause(subscription, label) {
 function resume(subscription, label) {
   openForm({
     title: `Resume ${label}`,
-    explanation: "A rate limit keeps the backlog from reaching the consumers all at once.",
-    fields: RATE_FIELDS,
+    explanation: canBeLimited(subscription)
+      ? "A rate limit keeps the backlog from reaching the consumers all at once."
+      : "The consumers continue where they have stopped.",
+    fields: canBeLimited(subscription) ? RATE_FIELDS : [],
     initial: subscription.config,
     submit: "Resume",
     async run(values, edited) {

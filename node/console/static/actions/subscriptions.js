@@ -18,12 +18,12 @@ export const QUEUE = "SUBSCRIPTION_KIND_QUEUE";
 const isQueue = (inputs) => inputs.kind === QUEUE;
 
 /** @type {Field[]} */
-const QUEUE_FIELDS = [
+const FAILURE_FIELDS = [
   {
     name: "dead_letter_topic",
     label: "Dead-letter topic",
     placeholder: "None",
-    help: "Without one, the queue keeps the records that fail for good.",
+    help: "Without one, a queue keeps the records that fail for good, and a stream retries them.",
   },
   {
     name: "failed_attempts_max",
@@ -45,8 +45,12 @@ const QUEUE_FIELDS = [
     label: "Longest retry delay",
     type: "duration",
     placeholder: "1 min",
-    help: "The doubling stops here.",
+    help: "The doubling stops here. In a stream without a dead-letter topic, it defaults to the first delay.",
   },
+];
+
+/** @type {Field[]} */
+const QUEUE_FIELDS = [
   {
     name: "ordered_by_key",
     label: "Order by key",
@@ -143,6 +147,7 @@ export const SUBSCRIPTION_FIELDS = [
     options: { [QUEUE]: "Queue", SUBSCRIPTION_KIND_STREAM: "Stream" },
     help: "A queue leases and retries each record. A stream reads in order.",
   },
+  ...FAILURE_FIELDS,
   ...QUEUE_FIELDS.map((field) => ({ ...field, applies: isQueue })),
   {
     name: "revoke_timeout_ms",
@@ -266,6 +271,24 @@ export function deleteSubscription({ topic, name, subscription_id }) {
     await admin("DeleteSubscription", { ...request, consent });
     navigate(topicHref(topic));
     return `Deleted ${subscriptionName(topic, name)}.`;
+  });
+}
+
+/** @param {Pick<Api.SubscriptionInfo, "topic" | "name" | "subscription_id">} subscription
+ * @param {{partition: number, offset: number}} record */
+export function cancelRecord({ topic, name, subscription_id }, { partition, offset }) {
+  const request = { topic, subscription: name, subscription_id, records: [{ partition, offset }] };
+  openForm({
+    title: `Cancel record ${partition}:${offset}`,
+    explanation: `It counts as settled in ${subscriptionName(topic, name)} without being processed. This cannot be undone.`,
+    submit: "Cancel record",
+    danger: true,
+    async run() {
+      const [{ outcome }] = (await admin("CancelRecords", request)).results;
+      return outcome === "SETTLEMENT_OUTCOME_SETTLED"
+        ? "Cancelled the record."
+        : "The record was already settled.";
+    },
   });
 }
 

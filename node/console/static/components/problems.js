@@ -83,6 +83,9 @@ function subscriptionDestination({ kind, topic, subscription: name }, sample) {
   if (kind === "failing_records") {
     return ["View failing records", subscriptionHref(topic, name, "records", { state: "failing" })];
   }
+  if (kind === "stream_blocked") {
+    return ["View failing records", subscriptionHref(topic, name, "partitions")];
+  }
   if (kind === "consumers_behind") {
     return ["View consumers", subscriptionHref(topic, name, "consumers")];
   }

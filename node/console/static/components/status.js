@@ -81,6 +81,7 @@ function activityStatus(it) {
   const has = (kind) => it.problem_kinds.includes(kind);
   if (has("dead_letters_wait") || it.dead_letter_wait_reason)
     return badge("warning", "Dead letters wait");
+  if (has("stream_blocked")) return badge("warning", "Blocked");
   if (has("failing_records")) return badge("warning", `${count(it.failing_records)} failing`);
   if (has("consumers_behind") || has("backlog_grows")) return badge("warning", "Behind");
   if (it.consumers || it.known_as === "MQTT mapping") return badge("good", "Active");

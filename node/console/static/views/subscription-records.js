@@ -2,7 +2,7 @@
 
 import { moveList, moveRecord, replaceBody } from "../actions/move.js";
 import { isEditable, redriveEdited, redriveKept } from "../actions/redrive.js";
-import { openForm } from "../components/form.js";
+import { cancelRecord } from "../actions/subscriptions.js";
 import { badge, button, card, knownTab, segmented, when } from "../components/page.js";
 import { previewCell } from "../components/record.js";
 import { RecordDrawer, recordLink } from "../components/record-drawer.js";
@@ -12,7 +12,7 @@ import { denied, empty, loaded } from "../components/states.js";
 import { numeric, table } from "../components/table.js";
 import { useTokenPage } from "../components/token-pages.js";
 import { admin } from "../lib/api.js";
-import { enumLabel, NONE, subscriptionName } from "../lib/format.js";
+import { enumLabel, NONE } from "../lib/format.js";
 import { refresh, useQuery } from "../lib/query.js";
 import { QueueScan, rowsOf } from "../lib/queue-scan.js";
 import { positionText } from "../lib/records.js";
@@ -88,22 +88,6 @@ export function SubscriptionRecords({ subscription: { topic, name, subscription_
   const query = filter ? search : listing;
   const hasMore = filter ? !search.data?.done : listing.data?.next_page_token;
   if (!allowed) return card("", denied("Reading records needs the right to consume them."));
-  /** @param {Api.BrowsedRecord} record */
-  const cancel = ({ partition, offset }) =>
-    openForm({
-      title: `Cancel record ${partition}:${offset}`,
-      explanation: `It counts as settled in ${subscriptionName(topic, name)} without being processed. This cannot be undone.`,
-      submit: "Cancel record",
-      danger: true,
-      async run() {
-        const [{ outcome }] = (
-          await admin("CancelRecords", { ...target, records: [{ partition, offset }] })
-        ).results;
-        return outcome === "SETTLEMENT_OUTCOME_SETTLED"
-          ? "Cancelled the record."
-          : "The record had already left the queue.";
-      },
-    });
   const mayChange = can("ADMIN", topic, name);
   /** @param {{currentTarget: HTMLButtonElement}} event */
   function move({ currentTarget: { form } }) {
@@ -186,7 +170,7 @@ export function SubscriptionRecords({ subscription: { topic, name, subscription_
                   waitingActions(it),
                 it.state === "RECORD_STATE_DEAD_LETTERING"
                   ? letterActions(it)
-                  : button("Cancel", () => cancel(it), {
+                  : button("Cancel", () => cancelRecord({ topic, name, subscription_id }, it), {
                       kind: "small destructive",
                       allowed: mayChange,
                     }),

@@ -1,6 +1,7 @@
 import { controlButtons, controlsNotice } from "../actions/delivery-controls.js";
 import { seekSubscription } from "../actions/seek.js";
 import {
+  cancelRecord,
   deleteSubscription,
   editSubscription,
   purgeSubscription,
@@ -26,13 +27,21 @@ import {
   duration,
   enumLabel,
   NONE,
+  plural,
   rate,
   shortName,
   subscriptionName,
 } from "../lib/format.js";
 import { queueOf } from "../lib/names.js";
 import { NORMAL_MS, SLOW_MS, useQuery } from "../lib/query.js";
-import { href, queueHref, subscriptionHref, topicHref, useRoute } from "../lib/router.js";
+import {
+  href,
+  queueHref,
+  subscriptionHref,
+  topicHref,
+  traceHref,
+  useRoute,
+} from "../lib/router.js";
 import { can, fullName } from "../lib/session.js";
 import { accountRate, latest, recordedAs, subscriptionIn, useSamples } from "../lib/statistics.js";
 import { html, useEffect } from "../lib/ui.js";
@@ -85,7 +94,7 @@ export function Subscription({ topic, name, tab: wanted }) {
   const figures = samples.data && subscriptionIn(latest(samples.data), topic, name);
   const allowed = can("ADMIN", topic, name);
   const actions = info && [
-    info.config.kind === QUEUE && controlButtons(info, subscriptionName(topic, name), allowed),
+    controlButtons(info, subscriptionName(topic, name), allowed),
     button("Edit", () => editSubscription(info), { allowed }),
     button("Seek", () => seekSubscription(info), { allowed }),
     button("Purge", () => purgeSubscription(info), { kind: "destructive", allowed }),
@@ -214,6 +223,30 @@ export function subscriptionCharts(samples, { topic, name, config }) {
   );
 }
 
+/** Returns the columns for the failing record that holds back a stream's partition.
+ * @param {Api.SubscriptionInfo} subscription */
+function blockingColumns(subscription) {
+  const { topic, name } = subscription;
+  /** @param {(record: Api.BlockingRecord) => import("../lib/ui.js").Content} show */
+  const cell = (show) => (/** @type {Api.SubscriptionPartition} */ it) =>
+    it.blocking_record ? show(it.blocking_record) : NONE;
+  /** @param {Api.BlockingRecord} record */
+  const described = ({ offset, failed_attempts, reason }) =>
+    html`Offset ${offset} ${badge("warning", plural(failed_attempts, "failure"))} ${reason}`;
+  /** @param {Api.BlockingRecord} record */
+  const actions = (record) => [
+    html`<a class="button small" href=${traceHref(topic, record)}>Trace</a>`,
+    button("Cancel", () => cancelRecord(subscription, record), {
+      kind: "small destructive",
+      allowed: can("ADMIN", topic, name),
+    }),
+  ];
+  return [
+    { label: "Failing record", kind: /** @type {const} */ ("wide"), cell: cell(described) },
+    { label: "Actions", kind: /** @type {const} */ ("actions"), cell: cell(actions) },
+  ];
+}
+
 /** @param {{topic: string, name: string}} props */
 function Partitions({ topic, name }) {
   const metadata = useQuery([topic], (signal) => admin("GetMetadata", { topics: [topic] }, signal));
@@ -257,6 +290,7 @@ function Partitions({ topic, name }) {
                   label: "Owner",
                   cell: (/** @type {Api.SubscriptionPartition} */ it) => it.session_id || NONE,
                 },
+                ...blockingColumns(described.subscription),
               ]),
           column("Oldest unsettled", (it) => it.oldest_unsettled_ms || undefined, duration),
         ],
