@@ -24,7 +24,8 @@ class ValuesTest {
 
   /** Returns the record that a reader gets after this value was sent. */
   private static StoredRecord stored(Values values, Object value) {
-    return new StoredRecord(values, "t", 0, 0, 0, values.encode(OutgoingRecord.of(value)).toMessage());
+    return new StoredRecord(
+        values, "t", 0, 0, 0, values.encode(OutgoingRecord.of(value)).toMessage());
   }
 
   private static StoredRecord stored(Object value) {
