@@ -149,7 +149,8 @@ public final class Admin {
    * the topic would then delete its records as consumed.
    */
   public SubscriptionInfo createQueue(String topic, String subscription) {
-    return createSubscription(topic, subscription, QUEUE, Start.DEFAULT);
+    var request = CreateSubscriptionRequest.newBuilder().setTopic(topic).setName(subscription);
+    return create(request.setConfig(QUEUE));
   }
 
   /** Creates a subscription, unless it exists with the same settings. The kind is required. */

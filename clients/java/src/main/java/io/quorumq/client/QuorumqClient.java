@@ -33,7 +33,7 @@ public final class QuorumqClient implements AutoCloseable {
     owners = new TransactionOwners(cluster);
     producers = new SharedProducers(cluster, resources);
     requests = new Requests(cluster, resources, producers);
-    monitor = new StatusMonitor(cluster, resources.consumers);
+    monitor = new StatusMonitor(cluster, resources.consumerHealths);
   }
 
   /** Connects with the settings of the {@code QUORUMQ_*} environment variables. */

@@ -27,18 +27,18 @@ public final class RecordConsumer implements AutoCloseable {
 
   private final Resources resources;
   private final Instrumentation telemetry;
-  private final String topic;
+  private final ConsumerHealth health;
   private final String subscription;
   private final Session session;
   private final long maxProcessing;
   private final Duration closeTimeout;
   private final Set<HandlerPool> pools = ConcurrentHashMap.newKeySet();
 
-  private RecordConsumer(Builder options, Session session) {
+  private RecordConsumer(Builder options, Session session, ConsumerHealth health) {
     this.session = session;
+    this.health = health;
     resources = options.resources;
     telemetry = options.cluster.telemetry;
-    topic = options.opening.getTopic();
     subscription = options.opening.getSubscription();
     maxProcessing = options.maxProcessing.toNanos();
     closeTimeout = options.closeTimeout;
@@ -131,6 +131,7 @@ public final class RecordConsumer implements AutoCloseable {
     Time.awaitQuietly(session.inbox.listeners.barrier(), deadline);
     Time.awaitQuietly(session.inbox.confirmations.barrier(), deadline);
     resources.consumers.remove(this);
+    resources.consumerHealths.remove(health);
   }
 
   /** Returns a future that completes when the consumer has failed or is closed. */
@@ -141,11 +142,6 @@ public final class RecordConsumer implements AutoCloseable {
   /** Returns whether the running handlers were interrupted, and their records are released. */
   boolean isCancelled() {
     return pools.stream().anyMatch(HandlerPool::isCancelled);
-  }
-
-  ConsumerStatus status() {
-    QuorumqException problem = session.problem();
-    return new ConsumerStatus(topic, subscription, problem == null, Optional.ofNullable(problem));
   }
 
   void flushAtExit(long deadline) {
@@ -256,6 +252,21 @@ public final class RecordConsumer implements AutoCloseable {
 
     /** Opens the consumer's session. */
     public RecordConsumer open() {
+      var health = new ConsumerHealth(opening.getTopic(), opening.getSubscription());
+      resources.consumerHealths.add(health);
+      Session session;
+      try {
+        session = openSession();
+      } catch (RuntimeException e) {
+        resources.consumerHealths.remove(health);
+        throw e;
+      }
+      health.opened(session);
+      RecordConsumer consumer = new RecordConsumer(this, session, health);
+      return resources.add(resources.consumers, consumer, consumer::close);
+    }
+
+    private Session openSession() {
       Topic topic = Topic.open(cluster, opening.getTopic());
       SubscriptionConfig config = subscriptionConfig();
       OpenSession.Builder open = opening.clone();
@@ -277,8 +288,7 @@ public final class RecordConsumer implements AutoCloseable {
         session.close(0);
         throw e;
       }
-      RecordConsumer consumer = new RecordConsumer(this, session);
-      return resources.add(resources.consumers, consumer, consumer::close);
+      return session;
     }
 
     /** Returns no settings for an unknown subscription, which opening the session then reports. */

@@ -167,6 +167,13 @@ public final class RecordProducer implements AutoCloseable {
     }
   }
 
+  /** Returns why records are still waiting, or null if no attempt has failed. */
+  QuorumqException lastFailure() {
+    synchronized (buffer) {
+      return sender.lastFailure();
+    }
+  }
+
   boolean hasStopped() {
     synchronized (buffer) {
       return sender.stopCause() != null;

@@ -9,6 +9,7 @@ final class Resources {
   private static final long EXIT_FLUSH_TIMEOUT = 10 * Time.SECOND;
 
   final Set<RecordConsumer> consumers = ConcurrentHashMap.newKeySet();
+  final Set<ConsumerHealth> consumerHealths = ConcurrentHashMap.newKeySet();
   final Set<RecordReader> readers = ConcurrentHashMap.newKeySet();
   final Set<RecordProducer> producers = ConcurrentHashMap.newKeySet();
   final Set<Transaction> transactions = ConcurrentHashMap.newKeySet();

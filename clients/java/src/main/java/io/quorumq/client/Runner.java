@@ -50,7 +50,7 @@ public final class Runner implements AutoCloseable {
   }
 
   /**
-   * Adds a subscription whose bodies are decoded as by {@link StoredRecord#value(Class)}. Give it a
+   * Adds a subscription whose bodies are decoded as by {@link StoredRecord#valueAs(Class)}. Give it a
    * handler with {@code handle} or {@code reply}.
    */
   public <T> Subscription<T> on(String topic, String subscription, Class<T> type) {

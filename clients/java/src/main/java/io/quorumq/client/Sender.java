@@ -18,6 +18,7 @@ import java.util.Iterator;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Objects;
 import java.util.concurrent.CompletableFuture;
 
 /**
@@ -84,6 +85,12 @@ final class Sender {
   /** Returns why the producer has stopped, or null. */
   QuorumqException stopCause() {
     return stopCause;
+  }
+
+  /** Returns why some partition's last attempt has failed, or null. */
+  QuorumqException lastFailure() {
+    var causes = active.values().stream().map(route -> route.retries.cause());
+    return causes.filter(Objects::nonNull).findFirst().orElse(null);
   }
 
   /** Notes that a queue has begun a batch. */

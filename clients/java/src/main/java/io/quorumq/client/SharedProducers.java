@@ -15,7 +15,7 @@ import java.util.concurrent.CompletableFuture;
  */
 final class SharedProducers {
   /** Each producer keeps a stream to the leaders of its topic. */
-  static final int IDLE_MAX = 256;
+  private static final int IDLE_MAX = 256;
 
   private final Cluster cluster;
   private final Resources resources;
@@ -100,30 +100,32 @@ final class SharedProducers {
       retire(shared);
       throw e.withOutcomeKnown(true); // The record has not been sent.
     }
-    throw timeout(shared.topic, true);
+    throw timeout(shared.topic, null);
   }
 
   private SendResult awaitStored(
       Shared shared, CompletableFuture<SendResult> stored, long deadline) {
-    if (stored == null) {
-      throw timeout(shared.topic, true);
-    }
-    if (Time.awaitDone(stored, deadline)) {
+    if (stored != null && Time.awaitDone(stored, deadline)) {
       return Time.await(stored);
     }
+    QuorumqException timeout = timeout(shared.topic, shared.opening.join().lastFailure());
+    if (stored == null) { // The buffer had no room.
+      throw timeout;
+    }
     if (!abortIfAlone(shared)) {
-      throw timeout(shared.topic, false);
+      throw timeout.withOutcomeKnown(false);
     }
     try {
       return Time.await(stored); // The abort tells whether a node may have stored the record.
     } catch (QuorumqException e) {
-      throw timeout(shared.topic, e.isOutcomeKnown());
+      throw timeout.withOutcomeKnown(e.isOutcomeKnown());
     }
   }
 
-  private static QuorumqException timeout(String topic, boolean outcomeKnown) {
+  private static QuorumqException timeout(String topic, QuorumqException lastFailure) {
     String message = "the record for " + topic + " was not acknowledged in time";
-    return Errors.rejected("DELIVERY_TIMEOUT", message).withOutcomeKnown(outcomeKnown);
+    String cause = lastFailure == null ? "" : "; the last attempt failed: " + lastFailure.getMessage();
+    return Errors.rejected("DELIVERY_TIMEOUT", message + cause);
   }
 
   private synchronized Shared acquire(String topic) {

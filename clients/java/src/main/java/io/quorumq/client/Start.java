@@ -15,9 +15,6 @@ public final class Start {
   public static final Start LATEST =
       new Start(StartPosition.newBuilder().setLatest(Latest.getDefaultInstance()));
 
-  /** Leaves the start of a new subscription to the broker. */
-  static final Start DEFAULT = new Start(StartPosition.newBuilder());
-
   final StartPosition position;
 
   private Start(StartPosition.Builder position) {

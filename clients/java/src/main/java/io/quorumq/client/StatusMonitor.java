@@ -33,13 +33,13 @@ final class StatusMonitor {
   }
 
   private final Cluster cluster;
-  private final Set<RecordConsumer> consumers;
+  private final Set<ConsumerHealth> consumers;
   private final Set<Watch> watches = new CopyOnWriteArraySet<>();
   private final CompletableFuture<Void> firstCheck = new CompletableFuture<>();
   private Phase phase = Phase.UNUSED;
   private QuorumqException error;
 
-  StatusMonitor(Cluster cluster, Set<RecordConsumer> consumers) {
+  StatusMonitor(Cluster cluster, Set<ConsumerHealth> consumers) {
     this.cluster = cluster;
     this.consumers = consumers;
   }
@@ -97,7 +97,7 @@ final class StatusMonitor {
     List<ConsumerStatus> open =
         phase == Phase.CLOSED
             ? List.of()
-            : consumers.stream().map(RecordConsumer::status).sorted(BY_NAME).toList();
+            : consumers.stream().map(ConsumerHealth::status).sorted(BY_NAME).toList();
     return new ClientStatus(Optional.ofNullable(error), open);
   }
 
@@ -110,11 +110,12 @@ final class StatusMonitor {
 
   /** Returns the parts of a status whose change is reported. */
   private static List<Object> summary(ClientStatus status) {
-    List<List<Object>> consumers =
-        status.consumers().stream()
-            .map(one -> List.<Object>of(one.topic(), one.subscription(), reason(one.error())))
-            .toList();
+    List<?> consumers = status.consumers().stream().map(StatusMonitor::summary).toList();
     return List.of(reason(status.error()), consumers);
+  }
+
+  private static List<Object> summary(ConsumerStatus status) {
+    return List.of(status.topic(), status.subscription(), status.ready(), reason(status.error()));
   }
 
   private static String reason(Optional<QuorumqException> error) {

@@ -120,12 +120,12 @@ public sealed class StoredRecord permits LeasedRecord {
    *
    * @throws InvalidBodyException if the body does not fit the type, or is null
    */
-  public <T> T value(Class<T> type) {
+  public <T> T valueAs(Class<T> type) {
     return decode(type);
   }
 
   /** Decodes the value as a generic type. An {@code Optional} is empty for a null value. */
-  public <T> T value(TypeReference<T> type) {
+  public <T> T valueAs(TypeReference<T> type) {
     return decode(type.getType());
   }
 

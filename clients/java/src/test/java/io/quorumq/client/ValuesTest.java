@@ -33,32 +33,32 @@ class ValuesTest {
   }
 
   private static void assertInvalid(Object body, Class<?> type) {
-    assertThrows(InvalidBodyException.class, () -> stored(body).value(type), body + " as " + type);
+    assertThrows(InvalidBodyException.class, () -> stored(body).valueAs(type), body + " as " + type);
   }
 
   @Test
   void genericAndPrimitiveTypesAreDecoded() {
     List<Order> orders = List.of(new Order("a", 1), new Order("b", Long.MAX_VALUE));
-    assertEquals(orders, stored(orders).value(new TypeReference<List<Order>>() {}));
-    assertEquals(7L, stored(7).value(long.class));
+    assertEquals(orders, stored(orders).valueAs(new TypeReference<List<Order>>() {}));
+    assertEquals(7L, stored(7).valueAs(long.class));
   }
 
   @Test
   void onlyAnOptionalAcceptsANullValue() {
     var optionalOrder = new TypeReference<Optional<Order>>() {};
-    assertEquals(Optional.empty(), stored(null).value(optionalOrder));
-    assertEquals(Optional.empty(), stored("null").value(optionalOrder));
+    assertEquals(Optional.empty(), stored(null).valueAs(optionalOrder));
+    assertEquals(Optional.empty(), stored("null").valueAs(optionalOrder));
     assertNull(stored(Optional.empty()).value());
     var optionalText = new TypeReference<Optional<String>>() {};
     assertEquals("plain", stored(Optional.of("plain")).valueAsString());
-    assertEquals(Optional.of("plain"), stored("plain").value(optionalText));
-    assertNull(stored("anything").value(Void.class));
+    assertEquals(Optional.of("plain"), stored("plain").valueAs(optionalText));
+    assertNull(stored("anything").valueAs(Void.class));
     List.of(Order.class, String.class, byte[].class).forEach(type -> assertInvalid(null, type));
   }
 
   @Test
   void namesMatchInAnyLetterCase() {
-    assertEquals(new Order("a", 5), stored("{\"ID\": \"a\", \"Cents\": 5}").value(Order.class));
+    assertEquals(new Order("a", 5), stored("{\"ID\": \"a\", \"Cents\": 5}").valueAs(Order.class));
   }
 
   @Test
@@ -74,13 +74,13 @@ class ValuesTest {
     assertInvalid("200", byte.class);
     assertInvalid("1", Compression.class);
     assertInvalid("{\"id\": \"a\", \"cents\": 1}".getBytes(UTF_16LE), Order.class);
-    assertEquals(2.0, stored("2").value(double.class));
+    assertEquals(2.0, stored("2").valueAs(double.class));
   }
 
   @Test
   void theCauseNamesTheField() {
     StoredRecord record = stored("{\"id\": \"a\", \"cents\": 1.5}");
-    var error = assertThrows(InvalidBodyException.class, () -> record.value(Order.class));
+    var error = assertThrows(InvalidBodyException.class, () -> record.valueAs(Order.class));
     assertTrue(error.getMessage().contains("\"cents\""), error.getMessage());
   }
 
@@ -90,7 +90,7 @@ class ValuesTest {
     assertEquals(
         "{\"paidAt\":\"2027-01-02T03:04:05Z\",\"amount\":0.10}", stored(payment).valueAsString());
     String foreign = "{\"paidAt\": \"2027-01-02T04:04:05+01:00\", \"amount\": \"0.10\"}";
-    assertEquals(payment, stored(foreign).value(Payment.class));
+    assertEquals(payment, stored(foreign).valueAs(Payment.class));
   }
 
   @Test
@@ -110,7 +110,7 @@ class ValuesTest {
 
   @Test
   void aTypeThatCannotBeCreatedIsNotTheFaultOfTheBody() {
-    assertThrows(UnsupportedOperationException.class, () -> stored("{}").value(Runnable.class));
+    assertThrows(UnsupportedOperationException.class, () -> stored("{}").valueAs(Runnable.class));
   }
 
   @Test
@@ -120,6 +120,6 @@ class ValuesTest {
     Values values = new Values(new JsonCodec(mapper));
     String json = new String(stored(values, new Payment(Instant.EPOCH, null)).value(), UTF_8);
     assertEquals("{\"paid_at\":\"1970-01-01T00:00:00Z\",\"amount\":null}", json);
-    assertThrows(InvalidBodyException.class, () -> stored(values, "1.5").value(long.class));
+    assertThrows(InvalidBodyException.class, () -> stored(values, "1.5").valueAs(long.class));
   }
 }
