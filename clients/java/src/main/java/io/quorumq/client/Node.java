@@ -115,12 +115,12 @@ final class Node {
     return failure == null && Time.now() >= avoidUntil;
   }
 
-  /** Returns whether the node is connected and has answered within the last second. */
-  boolean isResponsive() {
+  /** Returns whether the node is connected and has answered after this time. */
+  boolean hasAnsweredSince(long time) {
     return failure == null
         && channel != null
         && channel.getState(false) == ConnectivityState.READY
-        && Time.now() - heardAt < Time.SECOND;
+        && heardAt >= time;
   }
 
   /** Returns why the last call failed to get an answer, or null. */

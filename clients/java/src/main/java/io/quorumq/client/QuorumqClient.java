@@ -191,7 +191,8 @@ public final class QuorumqClient implements AutoCloseable {
 
   /**
    * Returns a channel for the generated stubs, with the client's TLS settings and credentials. It
-   * sends each call once, to a node that responds, and is closed with the client.
+   * sends each call once, after a round trip that finds a working node. It is closed with the
+   * client.
    */
   public Channel channel() {
     return new StubChannel(cluster);

@@ -50,8 +50,8 @@ public final class Runner implements AutoCloseable {
   }
 
   /**
-   * Adds a subscription whose bodies are decoded as by {@link StoredRecord#valueAs(Class)}. Give it a
-   * handler with {@code handle} or {@code reply}.
+   * Adds a subscription whose bodies are decoded as by {@link StoredRecord#valueAs(Class)}. Give it
+   * a handler with {@code handle} or {@code reply}.
    */
   public <T> Subscription<T> on(String topic, String subscription, Class<T> type) {
     return add(topic, subscription, type);

@@ -124,7 +124,8 @@ final class SharedProducers {
 
   private static QuorumqException timeout(String topic, QuorumqException lastFailure) {
     String message = "the record for " + topic + " was not acknowledged in time";
-    String cause = lastFailure == null ? "" : "; the last attempt failed: " + lastFailure.getMessage();
+    String cause =
+        lastFailure == null ? "" : "; the last attempt failed: " + lastFailure.getMessage();
     return Errors.rejected("DELIVERY_TIMEOUT", message + cause);
   }
 

@@ -253,26 +253,31 @@ final class StreamLedger extends Ledger {
       reports.forEach(report -> retryLater(assignment, report));
       return;
     }
-    reports.stream().map(Report::toProto).gather(Gatherers.windowFixed(REPORTS_MAX)).forEach(some -> {
-      var failures = RecordFailures.newBuilder().setPartition(partition).addAllFailures(some);
-      send.accept(
-          ConsumeRequest.newBuilder()
-              .setFailures(failures.setGeneration(assignment.generation))
-              .build());
-    });
+    reports.stream()
+        .map(Report::toProto)
+        .gather(Gatherers.windowFixed(REPORTS_MAX))
+        .forEach(some -> {
+          var failures = RecordFailures.newBuilder().setPartition(partition).addAllFailures(some);
+          send.accept(
+              ConsumeRequest.newBuilder()
+                  .setFailures(failures.setGeneration(assignment.generation))
+                  .build());
+        });
   }
 
   private void retryLater(Assignment assignment, Report report) {
     Retry retry = report.action().getRetry();
     long delayMs = retry.hasDelayMs() ? retry.getDelayMs() : RETRY_DELAY_MS;
     apply(assignment, report, Verdict.VERDICT_WAIT);
-    loop.schedule(delayMs * Time.MILLISECOND, () -> {
-      synchronized (inbox) {
-        if (assignment.reports.get(report.again().offset()) == report) {
-          apply(assignment, report, Verdict.VERDICT_RETRY);
-        }
-      }
-    });
+    loop.schedule(
+        delayMs * Time.MILLISECOND,
+        () -> {
+          synchronized (inbox) {
+            if (assignment.reports.get(report.again().offset()) == report) {
+              apply(assignment, report, Verdict.VERDICT_RETRY);
+            }
+          }
+        });
   }
 
   void verdicts(Verdicts event) {
@@ -357,14 +362,16 @@ final class StreamLedger extends Ledger {
     inbox.dropLost();
     List<LeasedRecord> withheld = assignment.withheld;
     assignment.delayed = true;
-    loop.schedule(delay, () -> {
-      synchronized (inbox) {
-        if (assignment.withheld == withheld) { // Otherwise, the partition was rewound again.
-          assignment.delayed = false;
-          endPause(assignment);
-        }
-      }
-    });
+    loop.schedule(
+        delay,
+        () -> {
+          synchronized (inbox) {
+            if (assignment.withheld == withheld) { // Otherwise, the partition was rewound again.
+              assignment.delayed = false;
+              endPause(assignment);
+            }
+          }
+        });
   }
 
   /** Delivers what a rewind has withheld, once its delay is over and no report awaits a verdict. */

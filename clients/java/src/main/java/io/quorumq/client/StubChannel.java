@@ -42,21 +42,21 @@ final class StubChannel extends Channel {
 
   /** Blocks until a node has responded, because the library cannot repeat an arbitrary call. */
   private Connection connect(long deadline) {
-    while (true) {
+    long startedAt = Time.now();
+    Connection connection = null;
+    while (connection == null) {
+      cluster.ping().timeout(Duration.ofNanos(deadline - Time.now())).await();
       CompletableFuture<Connection> found = new CompletableFuture<>();
       cluster.track(found, () -> found.completeExceptionally(Errors.closed("the client")));
-      found.completeAsync(this::responsiveConnection, cluster.loop);
-      Connection connection = Time.await(found);
-      if (connection != null) {
-        return connection;
-      }
-      cluster.ping().timeout(Duration.ofNanos(deadline - Time.now())).await();
+      found.completeAsync(() -> connectionIfAnsweredSince(startedAt), cluster.loop);
+      connection = Time.await(found);
     }
+    return connection;
   }
 
-  private Connection responsiveConnection() {
+  private Connection connectionIfAnsweredSince(long time) {
     Node node = cluster.pick();
-    return node.isResponsive()
+    return node.hasAnsweredSince(time)
         ? new Connection(node.channel(), Call.headers(cluster, cluster.security.authorization()))
         : null;
   }

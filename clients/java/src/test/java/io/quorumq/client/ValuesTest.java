@@ -33,7 +33,8 @@ class ValuesTest {
   }
 
   private static void assertInvalid(Object body, Class<?> type) {
-    assertThrows(InvalidBodyException.class, () -> stored(body).valueAs(type), body + " as " + type);
+    assertThrows(
+        InvalidBodyException.class, () -> stored(body).valueAs(type), body + " as " + type);
   }
 
   @Test
