@@ -22,8 +22,9 @@ lint:
 	@diff -r -x doc.go quorumqv1 build/_generated/quorumqv1 || { echo "quorumqv1 is stale: run make generate"; exit 1; }
 
 TEST_FLAGS ?= -race
+# Some tests start the server.
 test:
-	go test $(TEST_FLAGS) ./...
+	PATH="$(abspath ../../.venv/bin):$$PATH" go test $(TEST_FLAGS) ./...
 
 format:
 	gofmt -w .

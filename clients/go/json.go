@@ -6,6 +6,9 @@ import (
 	"encoding/json/jsontext"
 	"encoding/json/v2"
 	"errors"
+	"fmt"
+	"math"
+	"math/big"
 	"reflect"
 	"strconv"
 	"time"
@@ -17,6 +20,8 @@ import (
 //   - Names match regardless of case, dashes and underscores.
 //   - Only a pointer, slice, map or interface, or a type with its own UnmarshalJSON, accepts null.
 //   - An integer that a float would round is an error. An interface gets it as an int64.
+//
+// Like the other libraries, it accepts 12.0 and 1e3 for an integer.
 type JSONCodec struct{}
 
 var unmarshalOptions = json.JoinOptions(
@@ -48,6 +53,8 @@ func unmarshalExactly(decoder *jsontext.Decoder, target any) error {
 		return errors.New("the type cannot be null")
 	case kind == jsontext.KindNumber && (value.CanFloat() || value.Type() == reflect.TypeFor[any]()):
 		return unmarshalFloat(decoder, value)
+	case kind == jsontext.KindNumber && (value.CanInt() || value.CanUint()) && reflect.TypeOf(target).NumMethod() == 0:
+		return unmarshalInteger(decoder, value)
 	}
 	return errors.ErrUnsupported
 }
@@ -60,6 +67,44 @@ func decodesItself(target any) bool {
 		return true
 	}
 	return false
+}
+
+// unmarshalInteger stores the next number in a signed or unsigned integer.
+func unmarshalInteger(decoder *jsontext.Decoder, target reflect.Value) error {
+	literal, err := decoder.ReadValue()
+	if err != nil {
+		return err
+	}
+	digits := plainInteger(literal)
+	if target.CanInt() {
+		var integer int64
+		integer, err = strconv.ParseInt(digits, 10, target.Type().Bits())
+		target.SetInt(integer)
+	} else {
+		var integer uint64
+		integer, err = strconv.ParseUint(digits, 10, target.Type().Bits())
+		target.SetUint(integer)
+	}
+	if err != nil {
+		return fmt.Errorf("the type cannot hold %.40s", literal)
+	}
+	return nil
+}
+
+// plainInteger removes the fraction and the exponent of a literal if that keeps its value.
+func plainInteger(literal []byte) string {
+	text := string(literal)
+	if !bytes.ContainsAny(literal, ".eE") {
+		return text
+	}
+	// The range is checked first, because exact arithmetic with a large exponent is slow.
+	if number, _ := strconv.ParseFloat(text, 64); math.Abs(number) > math.MaxUint64 {
+		return text
+	}
+	if exact, ok := new(big.Rat).SetString(text); ok && exact.IsInt() {
+		return exact.Num().String()
+	}
+	return text
 }
 
 // unmarshalFloat stores the next number in a float or an empty interface.
@@ -82,7 +127,7 @@ func unmarshalFloat(decoder *jsontext.Decoder, target reflect.Value) error {
 	}
 	integer, err := strconv.ParseInt(string(literal), 10, 64)
 	if err != nil || target.CanFloat() {
-		return errors.New("the integer " + string(literal) + " would be rounded")
+		return fmt.Errorf("the integer %.40s would be rounded", literal)
 	}
 	target.Set(reflect.ValueOf(integer))
 	return nil

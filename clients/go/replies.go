@@ -1,7 +1,6 @@
 package quorumq
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -59,7 +58,6 @@ func (r *replyReader) follow(c *Client, topic string, reader *Reader) error {
 // dispatch passes replies on until an error that would make it miss later ones. It closes the reader.
 func (r *replyReader) dispatch(reader *Reader) error {
 	defer reader.Close()
-	var last error
 	for {
 		record, err := reader.Next(r.ctx)
 		failure, isFailure := errors.AsType[*Error](err)
@@ -69,9 +67,9 @@ func (r *replyReader) dispatch(reader *Reader) error {
 				awaited.(*awaitedReply).arrived <- record
 			}
 		case err == io.EOF:
-			return cmp.Or(last, error(newError("CLOSED", "the reply topic has ended")))
+			return newError("CLOSED", "no partition of the reply topic can be read")
 		case isFailure && (!failure.final() || failure.Class == ErrCorrupt || failure.Reason == "RECORD_TOO_LARGE"):
-			last = err // The reader continues.
+			// The reader continues.
 		default:
 			return err
 		}

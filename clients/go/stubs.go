@@ -22,7 +22,7 @@ func (c *Client) Conn() grpc.ClientConnInterface { return stubConn{c.cluster} }
 type stubConn struct{ cluster *cluster }
 
 func (s stubConn) Invoke(ctx context.Context, method string, request, reply any, options ...grpc.CallOption) error {
-	return s.call(ctx, func(a *attempt, ctx context.Context) error {
+	return s.call(ctx, func(ctx context.Context, a *attempt) error {
 		err := a.channel.Invoke(ctx, method, request, reply, options...)
 		if err == nil {
 			a.succeeded()
@@ -33,7 +33,7 @@ func (s stubConn) Invoke(ctx context.Context, method string, request, reply any,
 }
 
 func (s stubConn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method string, options ...grpc.CallOption) (stream grpc.ClientStream, _ error) {
-	err := s.call(ctx, func(a *attempt, ctx context.Context) (err error) {
+	err := s.call(ctx, func(ctx context.Context, a *attempt) (err error) {
 		finish := grpc.OnFinish(func(error) { a.end() })
 		stream, err = a.channel.NewStream(ctx, desc, method, append(slices.Clip(options), finish)...)
 		return err
@@ -42,10 +42,10 @@ func (s stubConn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method s
 }
 
 // call looks for a node for up to connectTimeout. If start succeeds, it must see to it that the attempt is ended.
-func (s stubConn) call(ctx context.Context, start func(*attempt, context.Context) error) error {
+func (s stubConn) call(ctx context.Context, start func(context.Context, *attempt) error) error {
 	giveUpAt := time.Now().Add(connectTimeout)
-	for {
-		mayRepeat, err := s.callOn(ctx, s.cluster.pick(), start)
+	for failures := 1; ; failures++ {
+		failure, err := s.callOn(ctx, s.cluster.pick(), start)
 		switch {
 		case err == nil:
 			return nil
@@ -53,16 +53,23 @@ func (s stubConn) call(ctx context.Context, start func(*attempt, context.Context
 			return status.FromContextError(ctx.Err()).Err()
 		case s.cluster.ctx.Err() != nil:
 			return status.Error(codes.Canceled, errClientClosed().Error())
-		case !mayRepeat || time.Now().After(giveUpAt):
+		case !isTurnedAway(failure) || time.Now().After(giveUpAt):
 			return err
 		}
+		sleep(ctx, retryDelay(failure, failures)) // The next attempt notices a cancellation.
 	}
 }
 
-func (s stubConn) callOn(ctx context.Context, n *node, start func(*attempt, context.Context) error) (mayRepeat bool, _ error) {
+// isTurnedAway reports whether a call had no effect, and may succeed through another node or with renewed credentials.
+func isTurnedAway(failure *Error) bool {
+	return failure.OutcomeKnown && failure.Retriable && (failure.blamesNode() || failure.Class == ErrUnauthenticated)
+}
+
+// callOn returns a failure both as the library interprets it and as a gRPC status.
+func (s stubConn) callOn(ctx context.Context, n *node, start func(context.Context, *attempt) error) (*Error, error) {
 	a, failure := s.cluster.begin(ctx, n)
 	if failure != nil {
-		return true, status.Error(codes.Unavailable, failure.Error())
+		return failure, status.Error(codes.Unavailable, failure.Error())
 	}
 	a.watch(streamProbeInterval, nil)
 	headers, _ := metadata.FromOutgoingContext(ctx)
@@ -70,14 +77,14 @@ func (s stubConn) callOn(ctx context.Context, n *node, start func(*attempt, cont
 	for name := range own {
 		headers.Delete(name)
 	}
-	err := start(a, metadata.NewOutgoingContext(a.ctx, metadata.Join(headers, own)))
+	err := start(metadata.NewOutgoingContext(a.ctx, metadata.Join(headers, own)), a)
 	if err == nil {
-		return false, nil
+		return nil, nil
 	}
 	defer a.end()
 	failure = a.failure(err)
 	if _, hasLeft := errors.AsType[*Error](context.Cause(a.ctx)); hasLeft {
 		err = status.Error(codes.Unavailable, failure.Error())
 	}
-	return failure.OutcomeKnown && failure.Retriable && (failure.blamesNode() || failure.Class == ErrUnauthenticated), err
+	return failure, err
 }

@@ -104,7 +104,9 @@ func (c *Client) Transact(ctx context.Context, options *TransactionOptions, work
 	reason := "the transaction's function panicked"
 	defer func() { t.abort(ctx, retryAction(nil, reason)) }()
 	if err := work(t); err != nil {
-		reason = err.Error()
+		if reason = err.Error(); context.Cause(ctx) == errShutdown { // An interrupted handler uses no attempt.
+			t.Abort(ctx)
+		}
 		return err
 	}
 	return t.Commit(ctx)

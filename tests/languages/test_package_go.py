@@ -58,13 +58,9 @@ def as_declaration(fragment: str) -> str:
     return fragment if fragment.startswith(("type ", "func ")) else f"func _() {{\n{fragment}}}\n"
 
 
-def test_the_worker_has_ten_lines():
-    worker = code_blocks(README, "go")[1]
-    assert len(worker[worker.index("func ") :].splitlines()) <= 10
-
-
 async def test_the_readme_works_in_a_new_module(cluster, tmp_path):
     sender, worker, *fragments = code_blocks(README, "go")
+    assert len(worker[worker.index("func ") :].splitlines()) <= 10
     write_package(tmp_path / "sender/main.go", sender)
     write_package(tmp_path / "worker/main.go", worker)
     source = "\n".join([FRAGMENT_PRELUDE, *map(as_declaration, fragments)])
