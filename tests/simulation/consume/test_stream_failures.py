@@ -218,7 +218,7 @@ async def test_a_small_window_is_exact_unless_a_failure_is_reported(cluster):
     ],
 )
 @with_topic(partitions=1, nodes=1)
-async def test_a_malformed_report_ends_the_stream(cluster, failure):
+async def test_a_malformed_report_ends_the_stream(cluster, *, failure):
     await create_stream(cluster)
     async with StreamConsumer(cluster, 1, window_records=10) as consumer:
         await consumer.say(failures=pb.RecordFailures(failures=[failure]))

@@ -30,7 +30,8 @@ class Stream:
         return self.apply(c.ChangeStreamFailures(NOW, "s", data))
 
     def commit(self, position):
-        (result,) = self.apply(c.CommitPositions(NOW, (c.PositionCommit("s", position, 1),))).results
+        commit = c.PositionCommit("s", position, 1)
+        (result,) = self.apply(c.CommitPositions(NOW, (commit,))).results
         return result.position
 
     @property
@@ -59,7 +60,7 @@ def test_the_position_passes_a_letter_only_when_it_is_stored():
     assert stream.commit(3) == 3
     stream.change(moved_below=2)
     assert stream.machine.positions.get("s").position == 5
-    assert not (stream.failures.failing or stream.failures.skipped or stream.failures.wait_reason)
+    assert stream.failures == stream.failures.without_rows()
     history = stream.machine.accounts.get("s").history
     assert [(one.first, one.cause, one.is_dead_letter) for one in history.removals] == [
         (3, Cause.REJECTION, True),
@@ -85,7 +86,7 @@ def test_the_report_of_a_former_owner_is_refused():
 def test_a_seek_keeps_only_the_numbers_of_letters():
     stream = troubled()
     stream.apply(c.CommitPositions(NOW, (c.PositionCommit("s", 0, 1, cause=Cause.SEEK),)))
-    assert not (stream.failures.failing or stream.failures.skipped)
+    assert (stream.failures.failing, stream.failures.skipped) == ({}, {})
     assert stream.failures.next_number == 2
 
 

@@ -68,7 +68,8 @@ export class Inputs {
   aborted(action: Action): void {
     this.#end((ledger, record) => {
       if (!(ledger instanceof StreamLedger)) ledger.settle(record, action);
-      else if (action.case === "retry") ledger.rewind(record, 0, ({ pledgedTo }) => (pledgedTo === this ? action : undefined));
+      else if (action.case === "retry")
+        ledger.rewind(record, 0, ({ pledgedTo }) => (pledgedTo === this ? action : undefined));
       else ledger.rewind(record, 0);
     });
   }
