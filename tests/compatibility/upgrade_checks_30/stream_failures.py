@@ -1,6 +1,8 @@
 """A stream's failing record is retried through nodes of both releases, and can be moved later."""
 
-from quorumq import connect
+import pytest
+
+from quorumq import connect, errors
 from tests.conformance.failing_streams import BAD
 from tests.integration.backups import values
 from tests.integration.watching import in_sync, until_none
@@ -28,6 +30,10 @@ async def check(cluster, client):
     for node_id in (1, 2):
         await client.admin.transfer_leader(TOPIC, 0, to_node_id=node_id)
         await _check_retries(cluster.nodes[node_id].client_endpoint)
+    for settings in ({"paused": True}, {"dead_letter_topic": LETTERS}):
+        async with await connect(cluster.nodes[1].client_endpoint) as upgraded:
+            with pytest.raises((errors.FeatureNotEnabled, errors.InvalidRequest)):
+                await upgraded.admin.alter_subscription(TOPIC, STREAM, **settings)
     yield
     await client.admin.alter_subscription(TOPIC, STREAM, dead_letter_topic=LETTERS)
     async with client.consumer(TOPIC, STREAM) as consumer:
