@@ -345,6 +345,7 @@ class ConsumeLink:
             self._inbox.tell()
         elif event == "assigned":
             self.settler.lose_all(self.settler.positions.assigned(response.assigned))
+            self._wake_writer()  # Reports of failures may have waited for it.
             self._inbox.tell()
         elif event == "revoked":
             lost = self.settler.positions.revoked(response.revoked.partition)

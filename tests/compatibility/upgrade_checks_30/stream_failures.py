@@ -32,7 +32,7 @@ async def check(cluster, client):
         await _check_retries(cluster.nodes[node_id].client_endpoint)
     for settings in ({"paused": True}, {"dead_letter_topic": LETTERS}):
         async with await connect(cluster.nodes[1].client_endpoint) as upgraded:
-            with pytest.raises((errors.FeatureNotEnabled, errors.InvalidRequest)):
+            with pytest.raises(errors.FeatureNotEnabled):
                 await upgraded.admin.alter_subscription(TOPIC, STREAM, **settings)
     yield
     await client.admin.alter_subscription(TOPIC, STREAM, dead_letter_topic=LETTERS)

@@ -169,10 +169,10 @@ async def test_a_reconnection_neither_counts_nor_delays_a_retry_again(cluster, c
     async with Worker(client) as worker:
         await until(lambda: worker.failures)
         failed_at = now()
-        await asyncio.sleep(15)
+        await asyncio.sleep(19)
         ClusterBackend(cluster).disconnect()
         await until(lambda: worker.failures[0, 0] == 2)
-        assert 19 < now() - failed_at < 22
+        assert 19 < now() - failed_at < 20.5
 
 
 @with_topic(partitions=3, nodes=1)
