@@ -1,18 +1,17 @@
-BUF ?= ../../.venv/bin/buf
 BIN := node_modules/.bin
 INSTALLED := node_modules/.package-lock.json
 PROTOS := $(wildcard ../../proto/quorumq/v1/*.proto)
 SOURCES := $(shell find src adapter test -name '*.ts' -not -path 'src/gen/*')
 
-.PHONY: adapter package package-files lint test format clean
+.PHONY: adapter package library lint test format clean
 
 adapter: build/adapter
 
 # Makes build/quorumq-client-VERSION.tgz.
-package: package-files
+package: library
 	npm pack --silent --ignore-scripts --pack-destination build
 
-package-files: build/compiled LICENSE
+library: build/compiled
 
 lint: build/compiled
 	$(BIN)/prettier --log-level warn --check .
@@ -31,20 +30,12 @@ $(INSTALLED): package.json package-lock.json
 	npm ci --no-audit --no-fund --ignore-scripts
 	touch $@
 
-build/generated: $(INSTALLED) buf.gen.yaml $(PROTOS)
-	$(BUF) generate
-	mkdir -p build
-	touch $@
-
 # Compiling is also the type check.
-build/compiled: build/generated tsconfig.json $(SOURCES)
-	rm -rf dist
-	$(BIN)/tsc
+build/compiled: $(INSTALLED) build.js buf.gen.yaml tsconfig.json $(PROTOS) $(SOURCES)
+	node build.js
+	mkdir -p build
 	touch $@
 
 build/adapter: build/compiled
 	printf '#!/bin/sh\nexec node --expose-gc "$$(dirname "$$0")/../dist/adapter/main.js"\n' > $@
 	chmod +x $@
-
-LICENSE: ../../LICENSE
-	cp $< $@

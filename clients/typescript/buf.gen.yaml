@@ -5,7 +5,7 @@ inputs:
     paths:
       - ../../proto/quorumq
 plugins:
-  - local: node_modules/.bin/protoc-gen-es
+  - local: [node, node_modules/@bufbuild/protoc-gen-es/bin/protoc-gen-es]
     out: src/gen
     opt:
       - target=ts

@@ -3,6 +3,8 @@ import { type Admin, connect, partitionForKey } from "@quorumq/client";
 import * as proto from "@quorumq/client/proto";
 import { type Command, type Handlers, toStart } from "./json.js";
 import { clients } from "./objects.js";
+import { recordTelemetry } from "./telemetry.js";
+import { csvCodec } from "./values.js";
 
 const admin = (command: Command) => clients.named(command.client).admin;
 const topicConfig = ({ config }: Command) => fromJson(proto.TopicConfigSchema, config);
@@ -18,16 +20,32 @@ function withRequest(name: keyof Admin & keyof typeof methods) {
   };
 }
 
+function withSubscription(name: "createSubscription" | "declareSubscription") {
+  return async (command: Command) => {
+    const { kind = proto.SubscriptionKind.UNSPECIFIED, ...config } = subscriptionConfig(command);
+    const settings = { ...config, kind, start: command.start && toStart(command.start) };
+    const info = await admin(command)[name](command.topic, command.subscription, settings);
+    return toJson(proto.SubscriptionInfoSchema, info);
+  };
+}
+
 export const adminHandlers: Handlers = {
   partition({ key, partitions, hashSlots }: Command & { partitions: number }) {
     return { partition: partitionForKey(Buffer.from(key, "base64"), { partitionCount: partitions, hashSlots }) };
   },
-  async "client.open"(command: Command) {
-    clients.set(command.client, await connect(command));
+  async "client.open"({ codec, telemetry, ...command }: Command & { codec?: "csv"; telemetry?: boolean }) {
+    const plugins = {
+      codec: codec && csvCodec,
+      telemetry: telemetry ? await recordTelemetry(command.client) : undefined,
+    };
+    clients.set(command.client, await connect({ ...command, ...plugins }));
   },
   "client.close": (command: Command) => clients.named(command.client).close(),
   async "admin.create_topic"(command: Command) {
     return toJson(proto.TopicInfoSchema, await admin(command).createTopic(command.topic, topicConfig(command)));
+  },
+  async "admin.declare_topic"(command: Command) {
+    return toJson(proto.TopicInfoSchema, await admin(command).declareTopic(command.topic, topicConfig(command)));
   },
   async "admin.alter_topic"(command: Command) {
     await admin(command).alterTopic(command.topic, topicConfig(command), command);
@@ -40,12 +58,8 @@ export const adminHandlers: Handlers = {
     return { topics: topics.map((topic) => toJson(proto.TopicInfoSchema, topic)) };
   },
   "admin.delete_topic": (command: Command) => admin(command).deleteTopic(command.topic, command),
-  async "admin.create_subscription"(command: Command) {
-    const { kind = proto.SubscriptionKind.UNSPECIFIED, ...config } = subscriptionConfig(command);
-    const settings = { ...config, kind, start: command.start && toStart(command.start) };
-    const info = await admin(command).createSubscription(command.topic, command.subscription, settings);
-    return toJson(proto.SubscriptionInfoSchema, info);
-  },
+  "admin.create_subscription": withSubscription("createSubscription"),
+  "admin.declare_subscription": withSubscription("declareSubscription"),
   async "admin.alter_subscription"(command: Command) {
     await admin(command).alterSubscription(command.topic, command.subscription, subscriptionConfig(command));
   },

@@ -1,7 +1,8 @@
 import { setImmediate } from "node:timers/promises";
-import { QuorumqError } from "@quorumq/client";
+import { QuorumqError, Runner } from "@quorumq/client";
 import type { Command, Handlers } from "./json.js";
-import { consumers, producers } from "./objects.js";
+import { clients, consumers, producers } from "./objects.js";
+import { type TypeName, TYPES } from "./values.js";
 
 type Bench = Command & { records: number };
 
@@ -11,14 +12,29 @@ async function seconds(work: () => Promise<unknown>): Promise<number> {
   return (performance.now() - startedAt) / 1000;
 }
 
+async function produce({ producer: name, records }: Bench, value: unknown) {
+  const producer = producers.named(name);
+  const sendAll = async () => {
+    for (let sent = 0; sent < records; sent++) await producer.send({ value });
+    await producer.flush();
+  };
+  return { seconds: await seconds(sendAll) };
+}
+
 export const benchHandlers: Handlers = {
-  async "bench.produce"({ producer: name, records, valueBytes }: Bench) {
-    const [producer, value] = [producers.named(name), Buffer.alloc(valueBytes, "x")];
-    const produce = async () => {
-      for (let sent = 0; sent < records; sent++) await producer.send({ value });
-      await producer.flush();
-    };
-    return { seconds: await seconds(produce) };
+  "bench.produce": (command: Bench) => produce(command, Buffer.alloc(command.valueBytes, "x")),
+  "bench.produce_values"(command: Bench & { type: TypeName }) {
+    const bytes = Buffer.alloc(command.valueBytes, "x");
+    const text = bytes.toString();
+    return produce(command, { bytes, text, order: { id: text, cents: 1250 } }[command.type]);
+  },
+  async "bench.handle"({ client, topic, subscription, records, type }: Bench & { type: TypeName }) {
+    const runner = new Runner();
+    let handled = 0;
+    runner.handle(topic, subscription, { type: TYPES[type] }, () => {
+      if (++handled === records) runner.stop();
+    });
+    return { seconds: await seconds(() => runner.run({ client: clients.named(client) })) };
   },
   async "bench.latency"({ producer: name, records, valueBytes }: Bench) {
     const [producer, value] = [producers.named(name), Buffer.alloc(valueBytes, "x")];

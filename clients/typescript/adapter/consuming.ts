@@ -1,9 +1,18 @@
 import type { ConsumedRecord, HandlerContext } from "@quorumq/client";
 import { type Command, emit, fromRecord, type Handlers, type Overloaded, toHeader } from "./json.js";
 import { clients, consumers, records } from "./objects.js";
+import type { Typed } from "./values.js";
+
+/** The arguments of `handler.finish`. */
+interface Finish {
+  token: number;
+  failure?: string;
+  reply?: Typed;
+  forward?: { topic: string; value: Typed; transactional?: boolean };
+}
 
 /** The functions that end the running handlers, by the token of their record. */
-const finishers = new Map<number, (failure: string | undefined) => void>();
+const finishers = new Map<number, (finish: Finish) => void>();
 
 function lease(record: ConsumedRecord) {
   const token = records.size + 1;
@@ -11,12 +20,20 @@ function lease(record: ConsumedRecord) {
   return { ...fromRecord(record), delivery_count: record.deliveryCount, failed_attempts: record.failedAttempts, token };
 }
 
-function handle(consumer: string, record: ConsumedRecord, { signal }: HandlerContext): Promise<void> {
+/** Tells the suite of a record, and waits until it finishes the handler. */
+export function handle(
+  consumer: string,
+  record: ConsumedRecord,
+  { signal }: HandlerContext,
+  value?: Typed,
+): Promise<Finish> {
   const leased = lease(record);
-  return new Promise<void>((resolve, reject) => {
-    finishers.set(leased.token, (failure) => (failure === undefined ? resolve() : reject(new Error(failure))));
+  return new Promise<Finish>((resolve, reject) => {
+    finishers.set(leased.token, (finish) =>
+      finish.failure === undefined ? resolve(finish) : reject(new Error(finish.failure)),
+    );
     signal.addEventListener("abort", () => reject(signal.reason as Error));
-    emit({ event: "handle", consumer, record: leased });
+    emit({ event: "handle", consumer, value, record: leased });
   }).finally(() => finishers.delete(leased.token));
 }
 
@@ -43,7 +60,7 @@ export const consumerHandlers: Handlers = {
   "consumer.run"({ consumer, concurrency }: Command) {
     return consumers.named(consumer).run((record, context) => handle(consumer, record, context), { concurrency });
   },
-  "handler.finish": ({ token, failure }: Command & Overloaded) => finishers.get(token)?.(failure),
+  "handler.finish": (finish: Finish) => finishers.get(finish.token)?.(finish),
   async "record.settle"({ token, action, delayMs, reason, headers, leaseMs, confirm }: Command & Overloaded) {
     const record = records.named(token);
     if (action === "retry") record.retry({ delayMs, reason });

@@ -43,7 +43,6 @@ export interface Command {
   recordsMax: number;
   concurrency: number;
   action: "ack" | "release" | "retry" | "dead_letter" | "discard" | "extend";
-  failure?: string;
   delayMs?: number;
   leaseMs?: number;
   reason?: string;
@@ -120,7 +119,7 @@ export function fromError(error: unknown): object {
   };
 }
 
-function toBytes(base64: Bytes | undefined): Buffer | null {
+export function toBytes(base64: Bytes | undefined): Buffer | null {
   return typeof base64 === "string" ? Buffer.from(base64, "base64") : null;
 }
 

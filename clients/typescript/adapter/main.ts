@@ -4,11 +4,14 @@ import { createInterface } from "node:readline";
 import { adminHandlers } from "./admin.js";
 import { benchHandlers } from "./bench.js";
 import { consumerHandlers } from "./consuming.js";
+import { devHandlers } from "./dev.js";
 import { camelCase, type Command, emit, fromError, type Handlers } from "./json.js";
 import { producerHandlers } from "./producing.js";
 import { readerHandlers } from "./reading.js";
 import { routingHandlers } from "./routing.js";
 import { scheduleHandlers } from "./schedules.js";
+import { serviceHandlers } from "./service.js";
+import { telemetryHandlers } from "./telemetry.js";
 import { transactionHandlers } from "./transactions.js";
 
 const handlers: Handlers = {
@@ -19,6 +22,9 @@ const handlers: Handlers = {
   ...routingHandlers,
   ...scheduleHandlers,
   ...transactionHandlers,
+  ...serviceHandlers,
+  ...telemetryHandlers,
+  ...devHandlers,
   ...benchHandlers,
   exit: () => process.exit(0),
 };

@@ -33,6 +33,10 @@ export type SubscriptionSettings = Omit<Settings<SubscriptionConfig>, "kind"> & 
   kind?: "queue" | "stream" | SubscriptionKind;
 };
 
+/** The settings of a new subscription. It starts at the topic's end by default. */
+export type NewSubscriptionSettings = SubscriptionSettings &
+  Required<Pick<SubscriptionSettings, "kind">> & { start?: Start };
+
 const rpc = AdminService.method;
 const KINDS = { queue: SubscriptionKind.QUEUE, stream: SubscriptionKind.STREAM };
 
@@ -49,11 +53,13 @@ export class Admin {
   }
 
   /** Creates a topic. It succeeds if the topic exists with the same settings. */
-  async createTopic(name: string, settings: TopicSettings = {}, options: CallOptions = {}): Promise<TopicInfo> {
-    const config = toConfig(TopicConfigSchema, settings);
-    const { topic } = await this.#cluster.call(rpc.createTopic, { name, config }, options);
-    this.#cluster.noteTopic(name, "created");
-    return required(topic);
+  createTopic(name: string, settings: TopicSettings = {}, options: CallOptions = {}): Promise<TopicInfo> {
+    return this.#createTopic({ name }, settings, options);
+  }
+
+  /** Creates a topic unless it exists. An existing one keeps its settings, and any right on it is enough. */
+  declareTopic(name: string, settings: TopicSettings = {}, options: CallOptions = {}): Promise<TopicInfo> {
+    return this.#createTopic({ name, keepExisting: true }, settings, options);
   }
 
   /** Changes the given settings of a topic. A change that deletes records needs `allowDataLoss`. */
@@ -81,15 +87,23 @@ export class Admin {
   }
 
   /** Creates a subscription, by default at the topic's end. It succeeds if it exists with the same settings. */
-  async createSubscription(
+  createSubscription(
     topic: string,
     name: string,
-    settings: SubscriptionSettings & Required<Pick<SubscriptionSettings, "kind">> & { start?: Start },
+    settings: NewSubscriptionSettings,
     options: CallOptions = {},
   ): Promise<SubscriptionInfo> {
-    const { start = "latest", ...others } = settings;
-    const request = { topic, name, config: subscriptionConfig(others), start: startPosition(start) };
-    return required((await this.#cluster.call(rpc.createSubscription, request, options)).subscription);
+    return this.#createSubscription({ topic, name }, settings, options);
+  }
+
+  /** Creates a subscription unless it exists. An existing one keeps its settings, and any right on it is enough. */
+  declareSubscription(
+    topic: string,
+    name: string,
+    settings: NewSubscriptionSettings,
+    options: CallOptions = {},
+  ): Promise<SubscriptionInfo> {
+    return this.#createSubscription({ topic, name, keepExisting: true }, settings, options);
   }
 
   /** Changes the given settings of a subscription. A change that deletes or skips records needs `allowDataLoss`. */
@@ -232,6 +246,22 @@ export class Admin {
     options: CallOptions = {},
   ): Promise<txpb.AbortTransactionResponse> {
     return this.#cluster.call(txpb.TransactionService.method.abortTransaction, request, options);
+  }
+
+  async #createTopic(target: { name: string; keepExisting?: true }, settings: TopicSettings, options: CallOptions) {
+    const config = toConfig(TopicConfigSchema, settings);
+    const { topic } = await this.#cluster.call(rpc.createTopic, { ...target, config }, options);
+    this.#cluster.noteTopic(target.name, "created");
+    return required(topic);
+  }
+
+  async #createSubscription(
+    target: { topic: string; name: string; keepExisting?: true },
+    { start = "latest", ...others }: NewSubscriptionSettings,
+    options: CallOptions,
+  ) {
+    const request = { ...target, config: subscriptionConfig(others), start: startPosition(start) };
+    return required((await this.#cluster.call(rpc.createSubscription, request, options)).subscription);
   }
 }
 

@@ -91,3 +91,7 @@ export class PermissionDeniedError extends QuorumqError {}
 export class CorruptError extends QuorumqError {}
 /** A node hit a bug. */
 export class InternalError extends QuorumqError {}
+/** The handler of a request has failed. The message is the responder's description of its error. */
+export class HandlerFailedError extends QuorumqError {}
+/** A body cannot be decoded to the type that the program expects. */
+export class InvalidBodyError extends QuorumqError {}

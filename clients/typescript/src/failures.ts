@@ -31,6 +31,8 @@ const CLASSES: [typeof QuorumqError, RegExp][] = [
   [errors.PermissionDeniedError, /^PERMISSION_DENIED$/],
   [errors.CorruptError, /^CORRUPT$/],
   [errors.InternalError, /^INTERNAL$/],
+  [errors.HandlerFailedError, /^HANDLER_FAILED$/],
+  [errors.InvalidBodyError, /^INVALID_BODY$/],
 ];
 
 /** After these causes of an abort, a new transaction may succeed. */
@@ -101,6 +103,11 @@ export function abortedBy(cause: QuorumqError): errors.TransactionAbortedError {
 /** Returns whether a request that is safe to repeat may succeed later. A bug would only occur again. */
 export function isTransient(error: QuorumqError): boolean {
   return error.retriable || error instanceof errors.OutcomeUnknownError;
+}
+
+/** Returns whether a topic was deleted. A new one of its name may exist. */
+export function isTopicGone({ reason }: QuorumqError): boolean {
+  return reason === "TOPIC_REPLACED" || reason === "TOPIC_NOT_FOUND";
 }
 
 /** Narrows a caught value to an error of the library, and rethrows anything else. */

@@ -23,6 +23,7 @@ import {
 } from "./gen/quorumq/v1/routing_pb.js";
 import { allPages, choice, required, type Settings, toConfig } from "./messages.js";
 import { type CallOptions, integer } from "./options.js";
+import type { Plugins, SendSpan } from "./plugins.js";
 import { encodeHeaders, type HeadersInit } from "./records/headers.js";
 import { type RoutedRecord, toRoutedMessage } from "./records/outgoing.js";
 import type { Cluster } from "./transport/cluster.js";
@@ -101,10 +102,12 @@ const DEAD_LETTER_STRATEGIES = {
 /** Manages exchanges, named queues and bindings, and publishes. Calls are retried where that is safe. */
 export class Routing {
   readonly #cluster: Cluster;
+  readonly #plugins: Plugins;
 
   /** @internal */
-  constructor(cluster: Cluster) {
+  constructor(cluster: Cluster, plugins: Plugins) {
     this.#cluster = cluster;
+    this.#plugins = plugins;
   }
 
   /** Creates an exchange. It succeeds if the exchange exists with the same settings. */
@@ -115,7 +118,8 @@ export class Routing {
   ): Promise<DeclareExchangeResponse> {
     const type = choice("type", settings.type ?? "direct", EXCHANGE_TYPES);
     const config = toConfig(ExchangeConfigSchema, { ...settings, type, durable: settings.durable ?? true });
-    return this.#cluster.call(rpc.declareExchange, { name, namespace: options.namespace, config }, options);
+    const request = { name, namespace: options.namespace, config, keepExisting: true };
+    return this.#cluster.call(rpc.declareExchange, request, options);
   }
 
   /** Describes an exchange. */
@@ -138,8 +142,8 @@ export class Routing {
   }
 
   /**
-   * Creates a named queue, and returns it. Consumers take its `topic` and `subscription`. It succeeds if the queue
-   * exists with the same settings and the same number of partitions.
+   * Creates a named queue unless it exists, and returns it. Consumers take its `topic` and `subscription`. An existing
+   * queue keeps its settings.
    */
   async declareQueue(
     name: string,
@@ -151,7 +155,7 @@ export class Routing {
     const partitions = optionalCount("partitions", options.partitions);
     const replicationFactor = optionalCount("replicationFactor", options.replicationFactor);
     const request = { name, namespace: options.namespace, config, policy, partitions, replicationFactor };
-    const response = await this.#cluster.call(rpc.declareQueue, request, options);
+    const response = await this.#cluster.call(rpc.declareQueue, { ...request, keepExisting: true }, options);
     const queue = required(response.queue);
     if (!response.alreadyExisted) this.#cluster.noteTopic(queue.topic, "created");
     return { ...response, queue };
@@ -226,7 +230,24 @@ export class Routing {
     records: readonly RoutedRecord[],
     options: RoutingOptions = {},
   ): Promise<Publication[]> {
-    const request = { namespace: options.namespace, exchange, records: records.map(toRoutedMessage) };
+    const { telemetry } = this.#plugins;
+    if (!telemetry) return this.#publish(exchange, records, options);
+    const spans: SendSpan[] = [];
+    try {
+      for (const record of records) spans.push(telemetry.startSend(exchange || (record.subject ?? ""), record));
+      const marked = spans.map((span) => span.record);
+      const results = await this.#publish(exchange, marked, options);
+      for (const [index, span] of spans.entries()) span.end({ error: results[index]?.error });
+      return results;
+    } catch (error) {
+      for (const span of spans) span.end({ error });
+      throw error;
+    }
+  }
+
+  async #publish(exchange: string, records: readonly RoutedRecord[], options: RoutingOptions): Promise<Publication[]> {
+    const messages = records.map((record) => toRoutedMessage(record, this.#plugins.codec));
+    const request = { namespace: options.namespace, exchange, records: messages };
     const once = records.some(({ dedupId }) => dedupId === undefined);
     const { results } = await this.#cluster.call(rpc.publish, request, { ...options, once });
     return results.map(({ queueCount, queues, refusedCount, refusals, error }) => {

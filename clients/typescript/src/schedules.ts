@@ -4,6 +4,7 @@ import { allPages, required } from "./messages.js";
 import { type CallOptions, integer, text } from "./options.js";
 import { type OutgoingRecord, toMessage } from "./records/outgoing.js";
 import type { Cluster } from "./transport/cluster.js";
+import type { Codec } from "./values/codec.js";
 
 /** The record of a schedule. Its `delayMs` and `ttlMs` count from each occurrence. */
 export type ScheduledRecord = Omit<OutgoingRecord, "partition" | "dedupId" | "deliverAtMs" | "expiresAtMs">;
@@ -73,10 +74,12 @@ const FIELDS: Record<keyof ScheduleInit, true> = {
 /** Manages schedules, which publish a record later or repeatedly. Calls are retried. */
 export class Schedules {
   readonly #cluster: Cluster;
+  readonly #codec: Codec;
 
   /** @internal */
-  constructor(cluster: Cluster) {
+  constructor(cluster: Cluster, codec: Codec) {
     this.#cluster = cluster;
+    this.#codec = codec;
   }
 
   /**
@@ -95,7 +98,7 @@ export class Schedules {
       // The client chooses the id, so that a retry finds the schedule of an attempt whose response was lost.
       scheduleId: text("scheduleId", schedule.scheduleId ?? randomUUID(), 1, 255),
       target: targetOf(schedule),
-      record: recordOf(schedule.record),
+      record: recordOf(schedule.record, this.#codec),
       timing: timingOf(schedule),
     };
     const response = await this.#cluster.call(rpc.createSchedule, request, options);
@@ -126,8 +129,8 @@ function targetOf({ topic, queue }: ScheduleInit) {
   throw new TypeError("give exactly one of topic and queue");
 }
 
-function recordOf(record: OutgoingRecord) {
-  const message = toMessage(record);
+function recordOf(record: OutgoingRecord, codec: Codec) {
+  const message = toMessage(record, codec);
   if (record.partition !== undefined) throw new TypeError("the record of a schedule has no partition");
   return message;
 }

@@ -1,6 +1,7 @@
 // Primitives for waiting that honour an AbortSignal and leave no timer or listener behind.
 
 import { setImmediate } from "node:timers/promises";
+import { type CallOptions, integer, TIMER_MS_MAX } from "./options.js";
 
 /** Returns monotonic milliseconds. */
 export const now = (): number => performance.now();
@@ -32,6 +33,47 @@ export async function within(ms: number, promise: Promise<unknown>, signal?: Abo
     return await abortable(Promise.race([promise.then(() => true), timeout]), signal);
   } finally {
     clearTimeout(timer);
+  }
+}
+
+/** Gives a call of several steps one signal, which aborts with the caller's signal or at the end of the timeout. */
+export class Deadline implements Disposable {
+  static readonly #PASSED = new DOMException("the deadline has passed", "TimeoutError");
+  readonly #controller = new AbortController();
+  readonly #outer: AbortSignal | undefined;
+  readonly #timer: NodeJS.Timeout | undefined;
+  readonly #endsAt: number;
+  readonly #follow = () => this.#controller.abort(this.#outer?.reason);
+
+  /** Without `timeoutMs`, it never passes. Until then, it keeps the process alive. */
+  constructor({ timeoutMs, signal }: CallOptions) {
+    signal?.throwIfAborted();
+    if (timeoutMs !== undefined) {
+      integer("timeoutMs", timeoutMs, 1, TIMER_MS_MAX);
+      this.#timer = setTimeout(() => this.#controller.abort(Deadline.#PASSED), timeoutMs);
+    }
+    this.#endsAt = now() + (timeoutMs ?? Infinity);
+    this.#outer = signal;
+    signal?.addEventListener("abort", this.#follow);
+  }
+
+  get signal(): AbortSignal {
+    return this.#controller.signal;
+  }
+
+  /** The whole milliseconds that are left, but at least one. */
+  get leftMs(): number {
+    return Math.max(1, Math.floor(this.#endsAt - now()));
+  }
+
+  /** Returns whether a step has failed because the time is up. */
+  hasCaused(error: unknown): boolean {
+    return error === Deadline.#PASSED;
+  }
+
+  [Symbol.dispose](): void {
+    clearTimeout(this.#timer);
+    this.#outer?.removeEventListener("abort", this.#follow);
   }
 }
 

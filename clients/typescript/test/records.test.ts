@@ -90,7 +90,8 @@ test("relative times are resolved against the append time", () => {
 test("invalid records are rejected before they reach a batch", () => {
   const invalid: [unknown, typeof Error][] = [
     ["text", TypeError],
-    [{ value: 7 }, TypeError],
+    [{ key: 7 }, TypeError],
+    [{ value: NaN }, TypeError],
     [{ priority: 10 }, RangeError],
     [{ priority: NaN }, RangeError],
     [{ ttlMs: 0 }, RangeError],

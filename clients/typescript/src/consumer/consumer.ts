@@ -1,10 +1,12 @@
 import type { Admin } from "../admin.js";
+import type { QuorumqError } from "../errors.js";
 import { failure } from "../failures.js";
 import { integer, TIMER_MS_MAX, type WaitOptions } from "../options.js";
+import type { Telemetry } from "../plugins.js";
 import type { Cluster } from "../transport/cluster.js";
 import { abortable, ignore, iterate, within } from "../waiting.js";
 import { type Handler, HandlerPool } from "./handling.js";
-import type { ConsumedRecord } from "./record.js";
+import type { ConsumedRecord, HeldRecord } from "./record.js";
 import { type ConsumerOptions, consumerSettings } from "./settings.js";
 import { Subscriber } from "./subscriber.js";
 
@@ -31,13 +33,15 @@ export class Consumer implements AsyncIterable<ConsumedRecord>, AsyncDisposable 
   /** The subscription's name. */
   readonly subscription: string;
   readonly #subscriber: Subscriber;
+  readonly #telemetry: Telemetry | undefined;
   readonly #onClose: () => void;
+  readonly #closed = Promise.withResolvers<undefined>();
   #run: { pool: HandlerPool; done: Promise<void> } | undefined;
   #closing: Promise<void> | undefined;
 
   /** @internal */
   static async open(
-    { cluster, admin }: { cluster: Cluster; admin: Admin },
+    { cluster, admin, telemetry }: { cluster: Cluster; admin: Admin; telemetry: Telemetry | undefined },
     topic: string,
     subscription: string,
     options: ConsumerOptions,
@@ -51,24 +55,48 @@ export class Consumer implements AsyncIterable<ConsumedRecord>, AsyncDisposable 
       (await admin.describeSubscription(topic, subscription, options)).subscription;
     const subscriber = new Subscriber(cluster, route, subscription, info?.config, settings);
     await subscriber.opened(integer("timeoutMs", options.timeoutMs ?? 30_000, 1, TIMER_MS_MAX), options.signal);
-    return new Consumer(subscriber, subscription, onClose);
+    return new Consumer(subscriber, subscription, telemetry, onClose);
   }
 
-  private constructor(subscriber: Subscriber, subscription: string, onClose: () => void) {
+  private constructor(
+    subscriber: Subscriber,
+    subscription: string,
+    telemetry: Telemetry | undefined,
+    onClose: () => void,
+  ) {
     this.topic = subscriber.topic;
     this.subscription = subscription;
     this.#subscriber = subscriber;
+    this.#telemetry = telemetry;
     this.#onClose = onClose;
+  }
+
+  /** @internal Why the consumer is not ready, if it is not. */
+  get error(): QuorumqError | undefined {
+    const { session } = this.#subscriber;
+    return session.failure ?? session.readiness.error;
+  }
+
+  /** @internal Resolves at the end of `close`. */
+  get closed(): Promise<undefined> {
+    return this.#closed.promise;
+  }
+
+  /** @internal Resolves when the consumer has ended, with the error if it has failed. Handlers may still be running. */
+  async ended(): Promise<QuorumqError | undefined> {
+    const { session } = this.#subscriber;
+    await session.closed.promise;
+    return session.failure;
   }
 
   /** Returns the next record, or nothing once the consumer has stopped. Aborting the wait loses no record. */
   async receive(options?: WaitOptions): Promise<ConsumedRecord | undefined> {
-    return (await this.#subscriber.next(options?.signal))?.view();
+    return this.#handOut(await this.#subscriber.next(options?.signal));
   }
 
   /** Iterates over the records, like the consumer itself, but with a signal. */
   records(options?: WaitOptions): AsyncIterableIterator<ConsumedRecord> {
-    return iterate(() => this.#subscriber.poll(options?.signal)?.view() ?? this.receive(options));
+    return iterate(() => this.#handOut(this.#subscriber.poll(options?.signal)) ?? this.receive(options));
   }
 
   /** Iterates over the records until the consumer stops. */
@@ -84,7 +112,8 @@ export class Consumer implements AsyncIterable<ConsumedRecord>, AsyncDisposable 
   async run(handler: Handler, { concurrency = 1, signal }: RunOptions = {}): Promise<void> {
     if (typeof handler !== "function") throw new TypeError("handler must be a function");
     if (this.#run) throw new TypeError("the consumer is already running a handler");
-    const pool = new HandlerPool(this.#subscriber, handler, integer("concurrency", concurrency, 1));
+    const traced = this.#telemetry?.traceHandler(this.topic, this.subscription, handler);
+    const pool = new HandlerPool(this.#subscriber, traced ?? handler, integer("concurrency", concurrency, 1));
     const stop = () => this.stop();
     if (signal?.aborted) stop();
     signal?.addEventListener("abort", stop);
@@ -103,6 +132,13 @@ export class Consumer implements AsyncIterable<ConsumedRecord>, AsyncDisposable 
     this.#run?.pool.releaseWaiting();
   }
 
+  /** @internal Stops the consumer and interrupts its handlers. `close` then does not wait for one that goes on. */
+  cancelHandlers(): void {
+    this.stop();
+    this.#run?.pool.abort(failure("CLOSED", `the ${this.#subscriber.subject} is closed`));
+    this.#run = undefined;
+  }
+
   /**
    * Stops the consumer, waits up to 30 s for running handlers, and then up to 10 s for the node to confirm settlements
    * and release the other records. Aborting the signal ends both waits. A handler should call `stop` instead.
@@ -117,6 +153,11 @@ export class Consumer implements AsyncIterable<ConsumedRecord>, AsyncDisposable 
     return this.close();
   }
 
+  #handOut(held: HeldRecord | undefined): ConsumedRecord | undefined {
+    if (held) this.#telemetry?.received(this.topic, this.subscription);
+    return held?.view();
+  }
+
   async #close(signal: AbortSignal | undefined): Promise<void> {
     const { session, ledger, logger, subject } = this.#subscriber;
     this.stop();
@@ -129,8 +170,9 @@ export class Consumer implements AsyncIterable<ConsumedRecord>, AsyncDisposable 
         logger.warn(`The ${subject} closed with unconfirmed settlements, so some records may be delivered again.`);
       }
       session.destroy("the consumer is closed");
-      this.#run?.pool.abort(failure("CLOSED", `the ${subject} is closed`));
+      this.cancelHandlers();
       this.#onClose();
+      this.#closed.resolve(undefined);
     }
   }
 }

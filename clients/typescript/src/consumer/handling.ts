@@ -7,7 +7,7 @@ import type { Subscriber } from "./subscriber.js";
 
 /** What a handler gets besides its record. */
 export interface HandlerContext {
-  /** Aborts when the handler exceeds `maxProcessingMs`, or when `close` stops waiting for it. */
+  /** Aborts when the handler exceeds `maxProcessingMs`, or when a shutdown stops waiting for it. */
   readonly signal: AbortSignal;
 }
 
@@ -16,7 +16,7 @@ export type Handler = (record: ConsumedRecord, context: HandlerContext) => unkno
 
 /** @internal Runs a handler for several records at a time, but one at a time for each key. */
 export class HandlerPool {
-  readonly #running = new Set<AbortController>();
+  readonly #running = new Map<AbortController, ConsumedRecord>();
   /** The records that wait for the handler of an earlier one with the same key. They do not count as running. */
   readonly #waitingByKey = new Map<string, Deque<HeldRecord>>();
   readonly #finished = new Condition();
@@ -49,9 +49,12 @@ export class HandlerPool {
     for (const waiting of this.#waitingByKey.values()) for (const held of waiting.drain()) held.releaseUnseen();
   }
 
-  /** Asks the running handlers to stop. */
+  /** Asks the running handlers to stop, and releases their records, so that the interruption counts as no failure. */
   abort(reason: Error): void {
-    for (const controller of this.#running) controller.abort(reason);
+    for (const [controller, record] of this.#running) {
+      record.release();
+      controller.abort(reason);
+    }
   }
 
   async #dispatchNext(): Promise<void> {
@@ -89,7 +92,7 @@ export class HandlerPool {
     const controller = new AbortController();
     const expire = () => controller.abort(new DOMException("the handler exceeded maxProcessingMs", "TimeoutError"));
     const timer = setTimeout(expire, settings.maxProcessingMs).unref();
-    this.#running.add(controller);
+    this.#running.set(controller, record);
     try {
       // Node.js creates a controller's signal on first use, which most handlers never make.
       const result = await this.handler(record, {

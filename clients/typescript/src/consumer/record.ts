@@ -60,7 +60,8 @@ export function retryAction(reason: string, delayMs?: number): Action {
   return { case: "retry", value: { reason: cutReason(reason), delayMs: delay } };
 }
 
-function cutReason(reason: string): string {
+/** @internal Cuts a text to 1,000 bytes. */
+export function cutReason(reason: string): string {
   // encodeInto never writes a partial character.
   return reason.slice(0, new TextEncoder().encodeInto(reason, new Uint8Array(1000)).read);
 }
@@ -90,6 +91,8 @@ export class HeldRecord {
   inDoubt = false;
   /** The transaction that settles the record. */
   pledgedTo: object | undefined;
+  /** How the program has settled the record, outside a transaction. */
+  settlement: Action | undefined;
   #error: QuorumqError | undefined;
   #done: Promise<void> | undefined;
   #resolve: (() => void) | undefined;
@@ -164,7 +167,9 @@ export class HeldRecord {
   }
 
   settle(action: Action): void {
-    if (this.isOpen && !this.pledgedTo) this.arrival.settler.settle(this, action);
+    if (!this.isOpen || this.pledgedTo) return;
+    this.arrival.settler.settle(this, action);
+    this.settlement = action;
   }
 
   /** Ends the record, successfully unless there is an error. */

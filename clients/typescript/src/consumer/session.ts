@@ -1,6 +1,6 @@
 import type { MessageInitShape } from "@bufbuild/protobuf";
 import { type QuorumqError, SessionLostError } from "../errors.js";
-import { expected, fromMessage } from "../failures.js";
+import { expected, failure, fromMessage } from "../failures.js";
 import { type OpaqueConsumeResponse, OpaqueConsumeResponseSchema } from "../gen/quorumq/v1/columns_pb.js";
 import { Reason } from "../gen/quorumq/v1/errors_pb.js";
 import {
@@ -18,6 +18,7 @@ import { now } from "../waiting.js";
 import type { Inbox } from "./inbox.js";
 import type { Command, Ledger } from "./ledger.js";
 import type { LossReporter } from "./loss-reporter.js";
+import { Readiness } from "./readiness.js";
 
 const HEARTBEATS_PER_TIMEOUT = 5;
 /** A node may take several seconds to resume a session while a partition has no leader. */
@@ -49,6 +50,9 @@ export class Session implements FeedListener<Response> {
   failure: QuorumqError | undefined;
   /** Why the latest stream failed. */
   lastError: QuorumqError | undefined;
+  /** Resolves when the state becomes `closed`. */
+  readonly closed = Promise.withResolvers<undefined>();
+  readonly readiness = new Readiness();
   readonly #feed: Feed<Response>;
   /** The damage that has been reported for each partition. Nodes repeat it until an operator intervenes. */
   readonly #damage = new Map<number, string>();
@@ -104,6 +108,7 @@ export class Session implements FeedListener<Response> {
     this.parts.losses.close();
     this.parts.ledger.loseAll(cause);
     this.parts.inbox.changed.notify();
+    this.closed.resolve(undefined);
   }
 
   onOpen(): void {
@@ -172,12 +177,25 @@ export class Session implements FeedListener<Response> {
   }
 
   onTick(): void {
+    this.readiness.tick(this.#problem());
     this.parts.losses.tick();
     this.parts.ledger.tick();
     this.parts.onTick();
     this.#flush();
     const intervalMs = Number(this.opening.sessionTimeoutMs) / HEARTBEATS_PER_TIMEOUT;
     if (this.#stream !== "ended" && now() - this.#sentAt >= intervalMs) this.#send({ case: "heartbeat", value: {} });
+  }
+
+  /** Returns what keeps the session from receiving any record at this moment. */
+  #problem(): QuorumqError | undefined {
+    const { lastError } = this;
+    if (this.#stream === "open") {
+      return this.#feed.isLeaderless
+        ? failure("NO_LEADER", "no partition has a leader", { retriable: true })
+        : undefined;
+    }
+    if (lastError?.outcomeKnown) return lastError;
+    return failure("UNREACHABLE", lastError?.message ?? "no node has opened the session", { retriable: true });
   }
 
   #opened({ sessionId, topicId, subscriptionId, heartbeatIntervalMs, sentAtMs }: Opened): void {

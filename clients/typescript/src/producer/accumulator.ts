@@ -4,7 +4,7 @@ import type { PreparedRecord } from "../records/outgoing.js";
 import { partitionForKey, type Route } from "../transport/route.js";
 import { Batch, BATCH_OVERHEAD_BYTES, type BatchOwner } from "./batch.js";
 import { PartitionQueue } from "./partition-queue.js";
-import { BatchReceipt, type Receipt } from "./receipt.js";
+import { BatchReceipt } from "./receipt.js";
 import type { ProducerSettings } from "./settings.js";
 
 /** The lowest feature level of a topic that takes priorities, delays and expiry times. */
@@ -96,7 +96,7 @@ export class Accumulator implements BatchOwner {
   }
 
   /** Copies a checked record into a batch. Returns nothing if the buffer is full. An empty buffer takes any record. */
-  add(record: PreparedRecord): Receipt | undefined {
+  add(record: PreparedRecord): BatchReceipt | undefined {
     const queue = this.#queueFor(record);
     const open = this.#fits(queue, record) ? queue.open : undefined;
     const usableBytes = Math.ceil(this.settings.bufferBytesMax * (1 - RESERVED_SHARE));

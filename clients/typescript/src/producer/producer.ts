@@ -5,6 +5,7 @@ import { failure } from "../failures.js";
 import { KeyHash } from "../gen/quorumq/v1/admin_pb.js";
 import { MessagingService, type OpenProducerResponse } from "../gen/quorumq/v1/messaging_pb.js";
 import { type CallOptions, TIMER_MS_MAX, type WaitOptions } from "../options.js";
+import type { Plugins } from "../plugins.js";
 import { type OutgoingRecord, PreparedRecord } from "../records/outgoing.js";
 import type { Cluster } from "../transport/cluster.js";
 import type { Route } from "../transport/route.js";
@@ -12,7 +13,7 @@ import { abortable, ignore, Pacer } from "../waiting.js";
 import { Accumulator, type BatchListener } from "./accumulator.js";
 import type { Batch } from "./batch.js";
 import { PartitionQueue } from "./partition-queue.js";
-import { type Receipt, type StoredRecord, WatchedPromise } from "./receipt.js";
+import { type BatchReceipt, type Receipt, type StoredRecord, traced, WatchedPromise } from "./receipt.js";
 import { Sender } from "./sender.js";
 import { type ProducerOptions, type ProducerSettings, producerSettings } from "./settings.js";
 
@@ -27,10 +28,16 @@ export interface ProducerPosition {
   readonly lastOffset: bigint | undefined;
 }
 
+/** What a producer gets from its client. */
+interface Services {
+  cluster: Cluster;
+  plugins: Plugins;
+}
+
 /** A record that waits for buffer space. `record` is absent once its wait is aborted. */
 interface Waiter {
   record: PreparedRecord | undefined;
-  resolve: (receipt: Receipt) => void;
+  resolve: (receipt: BatchReceipt) => void;
   reject: (error: unknown) => void;
 }
 
@@ -51,6 +58,7 @@ export class Producer implements AsyncDisposable {
   /** The last record stored under this producer's name before it was opened, by partition. */
   readonly opened: readonly ProducerPosition[];
   readonly #cluster: Cluster;
+  readonly #plugins: Plugins;
   readonly #route: Route;
   readonly #lingerMs: number;
   readonly #onClose: () => void;
@@ -67,16 +75,22 @@ export class Producer implements AsyncDisposable {
   #closing: Promise<void> | undefined;
 
   /** @internal */
-  static async open(cluster: Cluster, topic: string, options: ProducerOptions, onClose: () => void): Promise<Producer> {
+  static async open(
+    services: Services,
+    topic: string,
+    options: ProducerOptions,
+    onClose: () => void,
+  ): Promise<Producer> {
+    const { cluster } = services;
     const settings = producerSettings(options);
     const route = await cluster.route(topic, options);
     route.defaultKeyHash = settings.kafkaKeyHash ? KeyHash.MURMUR2 : await cluster.storedKeyHash(route, options);
     const opened = await openIdentity(cluster, topic, options);
-    return new Producer(cluster, route, settings, opened, options.name !== undefined, onClose);
+    return new Producer(services, route, settings, opened, options.name !== undefined, onClose);
   }
 
   private constructor(
-    cluster: Cluster,
+    { cluster, plugins }: Services,
     route: Route,
     settings: ProducerSettings,
     { producerId, epoch, partitions }: OpenProducerResponse,
@@ -88,6 +102,7 @@ export class Producer implements AsyncDisposable {
       .toSorted((a, b) => a.partition - b.partition)
       .map(({ lastSequence, lastOffset }) => ({ lastSequence, lastOffset }));
     this.#cluster = cluster;
+    this.#plugins = plugins;
     this.#route = route;
     this.#lingerMs = settings.lingerMs;
     this.#onClose = onClose;
@@ -106,6 +121,11 @@ export class Producer implements AsyncDisposable {
       openIdentity: isNamed ? undefined : renew,
       onFatal: (error) => this.#stop(error),
     });
+  }
+
+  /** @internal Whether it has failed or is closed, and so takes no more records. */
+  get hasStopped(): boolean {
+    return this.#stoppedBy !== undefined;
   }
 
   /**
@@ -131,9 +151,8 @@ export class Producer implements AsyncDisposable {
 
   /** Copies a record into the buffer without waiting. Throws `BUFFER_FULL` if there is no space. */
   trySend(record: OutgoingRecord): Receipt {
-    const receipt = this.#add(this.#prepare(record));
-    if (receipt) return receipt;
-    throw failure("BUFFER_FULL", `the buffer of the producer for ${this.topic} is full`, { retriable: true });
+    const span = this.#plugins.telemetry?.startSend(this.topic, record);
+    return span ? traced(span, (marked) => this.#addNow(marked)) : this.#addNow(record);
   }
 
   /**
@@ -167,16 +186,27 @@ export class Producer implements AsyncDisposable {
   #accept(record: OutgoingRecord, signal: AbortSignal | undefined): Receipt | Promise<Receipt> {
     try {
       signal?.throwIfAborted();
-      const prepared = this.#prepare(record);
-      return this.#add(prepared) ?? this.#waitForSpace(prepared, signal);
+      const span = this.#plugins.telemetry?.startSend(this.topic, record);
+      return span ? traced(span, (marked) => this.#addOrWait(marked, signal)) : this.#addOrWait(record, signal);
     } catch (error) {
       return this.#watched((_, reject) => reject(error));
     }
   }
 
+  #addOrWait(record: OutgoingRecord, signal: AbortSignal | undefined): BatchReceipt | Promise<BatchReceipt> {
+    const prepared = this.#prepare(record);
+    return this.#add(prepared) ?? this.#waitForSpace(prepared, signal);
+  }
+
+  #addNow(record: OutgoingRecord): BatchReceipt {
+    const receipt = this.#add(this.#prepare(record));
+    if (receipt) return receipt;
+    throw failure("BUFFER_FULL", `the buffer of the producer for ${this.topic} is full`, { retriable: true });
+  }
+
   #prepare(record: OutgoingRecord): PreparedRecord {
     if (this.#stoppedBy ?? this.#closing) throw this.#stoppedBy ?? this.#closedError();
-    const prepared = new PreparedRecord(record);
+    const prepared = new PreparedRecord(record, this.#plugins.codec);
     try {
       this.#accumulator.check(prepared);
     } catch (error) {
@@ -186,15 +216,15 @@ export class Producer implements AsyncDisposable {
     return prepared;
   }
 
-  #add(record: PreparedRecord): Receipt | undefined {
+  #add(record: PreparedRecord): BatchReceipt | undefined {
     if (this.#waiters.length > 0) return undefined;
     const receipt = this.#accumulator.add(record);
     if (!receipt) this.#sender.sendAll();
     return receipt;
   }
 
-  #waitForSpace(record: PreparedRecord, signal: AbortSignal | undefined): Promise<Receipt> {
-    const { promise: admitted, ...settlers } = Promise.withResolvers<Receipt>();
+  #waitForSpace(record: PreparedRecord, signal: AbortSignal | undefined): Promise<BatchReceipt> {
+    const { promise: admitted, ...settlers } = Promise.withResolvers<BatchReceipt>();
     const waiter: Waiter = { record: record.detach(), ...settlers };
     const abort = () => {
       waiter.record = undefined;

@@ -1,4 +1,6 @@
 import type { WaitOptions } from "../options.js";
+import type { SendSpan } from "../plugins.js";
+import type { OutgoingRecord } from "../records/outgoing.js";
 import { abortable, ignore } from "../waiting.js";
 import type { Batch } from "./batch.js";
 
@@ -30,6 +32,11 @@ export class BatchReceipt implements Receipt {
     this.#index = index;
   }
 
+  /** Returns the outcome, without counting as the program having seen it. */
+  outcome(): Promise<StoredRecord | Error> {
+    return this.#batch.settled().then(() => this.#batch.outcome(this.#index));
+  }
+
   stored({ signal }: WaitOptions = {}): Promise<StoredRecord> {
     const promise = new WatchedPromise<StoredRecord>((resolve, reject) => {
       const report = () => {
@@ -52,9 +59,9 @@ export class WatchedPromise<T> extends Promise<T> {
   static override readonly [Symbol.species] = Promise;
   isObserved = false;
 
-  /** Calls `onRejected` without counting as an observer. */
-  watch(onRejected: (error: unknown) => void): this {
-    void super.then(undefined, onRejected);
+  /** Calls one of the functions without counting as an observer. */
+  watch(onRejected: (error: unknown) => void, onFulfilled?: (value: T) => void): this {
+    void super.then(onFulfilled, onRejected);
     return this;
   }
 
@@ -65,5 +72,25 @@ export class WatchedPromise<T> extends Promise<T> {
   ): Promise<A | B> {
     this.isObserved = true;
     return super.then(onFulfilled, onRejected);
+  }
+}
+
+/** @internal Calls `send` with the record of a span, and ends the span when that record has its outcome. */
+export function traced<Sent extends BatchReceipt | Promise<BatchReceipt>>(
+  span: SendSpan,
+  send: (record: OutgoingRecord) => Sent,
+) {
+  const fail = (error: unknown) => span.end({ error });
+  const end = (outcome: StoredRecord | Error) =>
+    outcome instanceof Error ? fail(outcome) : span.end({ stored: outcome });
+  const follow = (receipt: BatchReceipt) => void receipt.outcome().then(end);
+  try {
+    const sent = send(span.record);
+    if (sent instanceof BatchReceipt) follow(sent);
+    else if (sent instanceof WatchedPromise) void sent.watch(fail, follow);
+    return sent;
+  } catch (error) {
+    fail(error);
+    throw error;
   }
 }

@@ -85,6 +85,10 @@ export class Fetcher implements FeedListener<Response> {
     return event;
   }
 
+  unref(): void {
+    this.#feed.unref();
+  }
+
   close(): void {
     this.cursors.clear();
     this.#events.drain();

@@ -117,6 +117,11 @@ export class Reader implements AsyncIterable<ReceivedRecord>, AsyncDisposable {
     return commitOffsets(this.#cluster, this.#route, subscription, positions, options);
   }
 
+  /** @internal Lets the process exit although the reader is open. */
+  unref(): void {
+    this.#fetcher.unref();
+  }
+
   /** Stops reading. Pending and later calls of `receive` reject with `CLOSED`. */
   close(): Promise<void> {
     this.#isClosed = true;

@@ -38,12 +38,28 @@ const WIRE_TYPES: Record<Header["type"], HeaderType> = {
   timestamp: HeaderType.TIMESTAMP_MS,
 };
 
+/** @internal */
+export type HeaderEntry = Header | readonly [string, HeaderValue];
+
+/** @internal The limit for one record. */
+export const HEADERS_MAX = 1000;
+
+/** @internal Returns the headers as a list, which can be read more than once. */
+export function headerEntries(headers: HeadersInit = []): HeaderEntry[] {
+  return Symbol.iterator in headers ? [...headers] : Object.entries(headers);
+}
+
+/** @internal Returns the parts of a header in either form. */
+export function nameAndValue(entry: HeaderEntry): { name: string; value: HeaderValue; type?: Header["type"] } {
+  return "name" in entry ? entry : { name: entry[0], value: entry[1] };
+}
+
 /** @internal Validates headers and converts them to their protocol form. */
 export function encodeHeaders(headers: HeadersInit, countMax: number): WireHeader[] {
-  const entries = Symbol.iterator in headers ? [...headers] : Object.entries(headers);
+  const entries = headerEntries(headers);
   if (entries.length > countMax) throw new RangeError(`at most ${countMax} headers are allowed, not ${entries.length}`);
   return entries.map((entry) => {
-    const { name, value, type } = "name" in entry ? entry : { name: entry[0], value: entry[1], type: undefined };
+    const { name, value, type } = nameAndValue(entry);
     if (text("a header name", name, 1, 200).startsWith("quorumq-")) {
       throw new RangeError(`the header name ${name} is reserved for the broker`);
     }

@@ -4,14 +4,16 @@ import { create, type MessageInitShape, type MessageShape } from "@bufbuild/prot
 import { RecordSchema } from "../gen/quorumq/v1/records_pb.js";
 import { epochMs, integer, text, YEAR_MS } from "../options.js";
 import { encode } from "../transport/stream.js";
-import { encodeHeaders, type HeadersInit } from "./headers.js";
+import { bodyOf, type Codec, isBody } from "../values/codec.js";
+import { jsonCodec } from "../values/json.js";
+import { encodeHeaders, headerEntries, HEADERS_MAX, type HeadersInit } from "./headers.js";
 
 /** A record to send. Strings are encoded as UTF-8. Times are a `Date` or milliseconds since the Unix epoch. */
 export interface OutgoingRecord {
   /** Selects the partition. An empty key is a key like any other. Without one, the header `JMSXGroupID` selects it. */
   key?: Uint8Array | string | null;
-  /** The body. A null or absent value differs from an empty one. */
-  value?: Uint8Array | string | null;
+  /** Bytes, a string, or a value for the client's codec, by default JSON. A null or absent value is not an empty one. */
+  value?: unknown;
   /** At most 1,000 headers. Names that start with `quorumq-` are reserved. */
   headers?: HeadersInit;
   /** Overrides the partition that the key selects. */
@@ -37,6 +39,9 @@ export interface OutgoingRecord {
 /** A record for an exchange or a named queue. Its `subject` is the routing key. */
 export type RoutedRecord = Omit<OutgoingRecord, "partition">;
 
+/** A record whose value needs no codec. */
+type EncodedRecord = OutgoingRecord & { value?: Uint8Array | string | null };
+
 const FIELDS: Record<keyof OutgoingRecord, true> = {
   key: true,
   value: true,
@@ -54,6 +59,7 @@ const FIELDS: Record<keyof OutgoingRecord, true> = {
 
 /** @internal A validated record whose size is known. */
 export class PreparedRecord {
+  source: EncodedRecord;
   /** The size of the serialised Record. */
   readonly size: number;
   /** Whether it has a priority, a delay or an expiry. */
@@ -65,8 +71,8 @@ export class PreparedRecord {
   readonly #otherFields: Uint8Array | undefined;
 
   /** Throws a TypeError or RangeError for what every node would reject, since that would fail a whole batch. */
-  constructor(public source: OutgoingRecord) {
-    checkShape(source);
+  constructor(record: OutgoingRecord, codec = jsonCodec) {
+    const source = (this.source = encoded(record, codec));
     const { priority, delayMs, deliverAtMs, ttlMs, expiresAtMs, headers, timestampMs, dedupId, subject } = source;
     this.isScheduled = Boolean(priority) || (delayMs ?? deliverAtMs ?? ttlMs ?? expiresAtMs) !== undefined;
     const isPlain = (headers ?? timestampMs ?? dedupId ?? subject ?? priority) === undefined && !this.isScheduled;
@@ -86,7 +92,6 @@ export class PreparedRecord {
   /** Copies what the program could change while the record waits for buffer space. */
   detach(): this {
     const { key, value, partition, dedupId } = this.source;
-    const copy = (data: OutgoingRecord["key"]) => (data instanceof Uint8Array ? Buffer.from(data) : data);
     this.source = { key: copy(key), value: copy(value), partition, dedupId };
     return this;
   }
@@ -105,9 +110,16 @@ export function groupOf(headers: MessageInitShape<typeof RecordSchema>["headers"
   return headers?.find(({ name, value }) => name === "JMSXGroupID" && value !== undefined)?.value;
 }
 
+/** @internal Returns an encoded copy of a record that will be sent later, so that the program can change its own. */
+export function snapshot(record: OutgoingRecord, codec: Codec): OutgoingRecord {
+  const source = encoded(record, codec);
+  const headers = source.headers && headerEntries(source.headers);
+  return { ...source, key: copy(source.key), value: copy(source.value) ?? null, headers };
+}
+
 /** @internal Validates a record, and returns a copy in protocol form. */
-export function toMessage(source: OutgoingRecord): MessageShape<typeof RecordSchema> {
-  checkShape(source);
+export function toMessage(record: OutgoingRecord, codec: Codec): MessageShape<typeof RecordSchema> {
+  const source = encoded(record, codec);
   const message = create(RecordSchema, otherFields(source));
   for (const name of ["key", "value"] as const) {
     const data = source[name];
@@ -118,8 +130,8 @@ export function toMessage(source: OutgoingRecord): MessageShape<typeof RecordSch
 }
 
 /** @internal Converts a record for an exchange, which has no partitions. */
-export function toRoutedMessage(source: OutgoingRecord): MessageShape<typeof RecordSchema> {
-  const message = toMessage(source);
+export function toRoutedMessage(source: OutgoingRecord, codec: Codec): MessageShape<typeof RecordSchema> {
+  const message = toMessage(source, codec);
   if (source.partition !== undefined) throw new TypeError("a record for an exchange or a named queue has no partition");
   return message;
 }
@@ -144,12 +156,22 @@ export function varintFields(...fields: [number, number | bigint][]): Uint8Array
   return Buffer.from(bytes);
 }
 
-function checkShape(source: OutgoingRecord): void {
-  if (typeof source !== "object" || source instanceof Uint8Array) {
+function encoded(record: OutgoingRecord, codec: Codec): EncodedRecord {
+  checkShape(record);
+  return isBody(record.value) ? (record as EncodedRecord) : { ...record, value: bodyOf(record.value, codec) };
+}
+
+function copy(data: OutgoingRecord["key"]): OutgoingRecord["key"] {
+  return data instanceof Uint8Array ? Buffer.from(data) : data;
+}
+
+/** @internal Throws if the program has passed its payload in place of a record. */
+export function checkShape(source: OutgoingRecord): void {
+  if (typeof source !== "object" || source instanceof Uint8Array || Array.isArray(source)) {
     throw new TypeError("a record must be an object, such as { value }");
   }
-  // Without a value, an unknown field is most likely the payload, which would be lost silently.
-  if (source.value === undefined) {
+  // Without a body, an unknown field is most likely a part of the payload, which would be lost silently.
+  if (source.value === undefined || !isBody(source.value)) {
     const unknown = Object.keys(source).find((name) => !Object.hasOwn(FIELDS, name));
     if (unknown !== undefined) throw new TypeError(`a record has no field ${unknown}; put its content in value`);
   }
@@ -187,7 +209,7 @@ function otherFields(record: OutgoingRecord): MessageInitShape<typeof RecordSche
   if (delayMs !== undefined && deliverAtMs !== undefined) throw new TypeError("give either delayMs or deliverAtMs");
   if (ttlMs !== undefined && expiresAtMs !== undefined) throw new TypeError("give either ttlMs or expiresAtMs");
   const fields: MessageInitShape<typeof RecordSchema> = {};
-  if (headers !== undefined) fields.headers = encodeHeaders(headers, 1000);
+  if (headers !== undefined) fields.headers = encodeHeaders(headers, HEADERS_MAX);
   if (timestampMs !== undefined) fields.timestampMs = epochMs("timestampMs", timestampMs);
   if (dedupId !== undefined) fields.dedupId = text("dedupId", dedupId, 1, 200);
   if (subject !== undefined) fields.subject = text("subject", subject, 0, 1000);

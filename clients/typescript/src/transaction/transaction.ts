@@ -12,6 +12,7 @@ import {
   TransactResponseSchema,
 } from "../gen/quorumq/v1/transactions_pb.js";
 import { integer, text, type WaitOptions } from "../options.js";
+import type { Plugins, SendSpan } from "../plugins.js";
 import { type OutgoingRecord, type RoutedRecord, toMessage, toRoutedMessage } from "../records/outgoing.js";
 import type { Cluster } from "../transport/cluster.js";
 import { abortable, Condition, ignore, now } from "../waiting.js";
@@ -34,6 +35,7 @@ const INQUIRY_INTERVAL_MS = 1000;
  */
 export class Transaction implements AsyncDisposable {
   readonly #cluster: Cluster;
+  readonly #plugins: Plugins;
   readonly #owners: Owners;
   readonly #owner: Owner;
   readonly #settings: TransactionSettings;
@@ -42,6 +44,8 @@ export class Transaction implements AsyncDisposable {
   readonly #interrupt = new AbortController();
   readonly #resolved = new Condition();
   readonly #announcement: NodeJS.Timeout;
+  /** The spans of the records, which end with the transaction. */
+  readonly #spans: SendSpan[] = [];
   #buffer = new StepBuffer();
   /** The end of the queue of requests. Steps must not overlap. */
   #turn: Promise<unknown> = Promise.resolve();
@@ -52,8 +56,14 @@ export class Transaction implements AsyncDisposable {
   #failure: QuorumqError | undefined;
 
   /** @internal */
-  constructor(cluster: Cluster, owners: Owners, owner: Owner, settings: TransactionSettings, onEnd: () => void) {
+  constructor(
+    { cluster, plugins, owners }: { cluster: Cluster; plugins: Plugins; owners: Owners },
+    owner: Owner,
+    settings: TransactionSettings,
+    onEnd: () => void,
+  ) {
     this.#cluster = cluster;
+    this.#plugins = plugins;
     this.#owners = owners;
     this.#owner = owner;
     this.#settings = settings;
@@ -74,21 +84,21 @@ export class Transaction implements AsyncDisposable {
    * waits only when 1 MiB is buffered, until that is stored; if it is ignored, the commit reports its failure.
    */
   send(topic: string, record: OutgoingRecord): Promise<void> {
-    const message = withoutDedupId(toMessage(record));
-    const partition = record.partition === undefined ? undefined : integer("partition", record.partition, 0, 2 ** 31);
-    text("topic", topic, 0, Infinity);
-    this.#checkOpen();
-    this.#buffer.addRecord(topic, partition, message);
-    return this.#flushIfFull();
+    return this.#add(text("topic", topic, 0, Infinity), record, (marked) => {
+      const message = withoutDedupId(toMessage(marked, this.#plugins.codec));
+      const partition = marked.partition === undefined ? undefined : integer("partition", marked.partition, 0, 2 ** 31);
+      this.#checkOpen();
+      this.#buffer.addRecord(topic, partition, message);
+    });
   }
 
   /** Like `send`, for an exchange. The `subject` is the routing key, and for the exchange `""` it names a queue. */
   publish(exchange: string, record: RoutedRecord): Promise<void> {
-    const message = withoutDedupId(toRoutedMessage(record));
-    text("exchange", exchange, 0, 255);
-    this.#checkOpen();
-    this.#buffer.addPublish(this.#settings.namespace, exchange, message);
-    return this.#flushIfFull();
+    return this.#add(text("exchange", exchange, 0, 255) || (record.subject ?? ""), record, (marked) => {
+      const message = withoutDedupId(toRoutedMessage(marked, this.#plugins.codec));
+      this.#checkOpen();
+      this.#buffer.addPublish(this.#settings.namespace, exchange, message);
+    });
   }
 
   /**
@@ -194,7 +204,16 @@ export class Transaction implements AsyncDisposable {
     return this.#enqueue(() => this.#step(full), signal);
   }
 
-  #flushIfFull(): Promise<void> {
+  /** Calls `buffer` with the record, to which tracing may add headers, and flushes if that fills the buffer. */
+  #add(destination: string, record: OutgoingRecord, buffer: (marked: OutgoingRecord) => void): Promise<void> {
+    const span = this.#plugins.telemetry?.startSend(destination, record);
+    try {
+      buffer(span?.record ?? record);
+    } catch (error) {
+      span?.end({ error });
+      throw error;
+    }
+    if (span) this.#spans.push(span);
     return this.#buffer.isFull ? this.#flush() : Promise.resolve();
   }
 
@@ -314,6 +333,7 @@ export class Transaction implements AsyncDisposable {
     this.#failure = error;
     this.#buffer = new StepBuffer();
     clearTimeout(this.#announcement);
+    for (const span of this.#spans.splice(0)) span.end({ error, transactionId: this.#id });
     this.#onEnd();
     this.#owners.release(this.#owner, error instanceof TransactionAbortedError ? error : undefined, lingers);
     this.#resolved.notify();

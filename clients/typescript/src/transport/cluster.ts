@@ -159,6 +159,11 @@ export class Cluster implements NodeContext {
     if (change === "created") this.#createdAt.set(topic, now());
   }
 
+  /** The nodes that are known now. */
+  get nodes(): Node[] {
+    return [...this.#nodes.values()];
+  }
+
   get isClosed(): boolean {
     return this.#closedBy !== undefined;
   }

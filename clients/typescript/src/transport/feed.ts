@@ -67,6 +67,16 @@ export class Feed<T extends DescMessage> {
     queueMicrotask(() => void this.#run());
   }
 
+  /** Whether the node of the current stream knows no leader of any partition. */
+  get isLeaderless(): boolean {
+    return this.#leaderless.size >= this.route.metadata.partitionCount;
+  }
+
+  /** Lets the process exit although the feed is open. */
+  unref(): void {
+    this.#timer.unref();
+  }
+
   /** Applies or lifts back-pressure. */
   setPaused(isPaused: boolean): void {
     this.#isPaused = isPaused;
@@ -158,7 +168,7 @@ export class Feed<T extends DescMessage> {
     if (node.failed(error)) this.cluster.refresh(this.route);
     this.#noteFailure(error);
     const waitMs = error.retryAfterMs ?? backoffMs(++this.#failures);
-    await sleep(waitMs, undefined, { signal: this.#closing.signal }).catch(ignore);
+    await sleep(waitMs, undefined, { signal: this.#closing.signal, ref: false }).catch(ignore);
   }
 
   #noteFailure(error: QuorumqError): void {

@@ -88,13 +88,10 @@ export class Node {
 
   /** Starts a call on the current connection. Throws if there is none. */
   stream<T extends DescMessage>(options: StreamOptions<T>): Stream<T> {
-    const connection = this.#connection;
-    if (!connection) throw failure("UNREACHABLE", `${this.endpoint} is disconnected`, { retriable: true });
-    const { credentials, clusterId } = this.context;
+    const connection = this.#connected();
+    const { credentials } = this.context;
     const header = credentials.header();
-    const metadata = new Metadata();
-    if (header) metadata.set("authorization", header);
-    if (clusterId) metadata.set("quorumq-cluster-id", clusterId);
+    const metadata = this.identify(new Metadata(), header);
     const onEnd = (error: QuorumqError | undefined) => {
       connection.streams.delete(stream);
       if (stream.hasResponse) credentials.accepted();
@@ -108,6 +105,18 @@ export class Node {
     const stream: Stream<T> = new Stream(connection.channel, metadata, { ...options, onEnd });
     connection.streams.add(stream);
     return stream;
+  }
+
+  /** Creates a call that a generated stub drives. Throws if there is no connection. */
+  createCall(path: string, deadline: number): ReturnType<Channel["createCall"]> {
+    return this.#connected().channel.createCall(path, deadline, undefined, null, undefined);
+  }
+
+  /** Adds the client's credentials and the id of its cluster to the metadata of a call. */
+  identify(metadata: Metadata, header = this.context.credentials.header()): Metadata {
+    if (header) metadata.set("authorization", header);
+    if (this.context.clusterId) metadata.set("quorumq-cluster-id", this.context.clusterId);
+    return metadata;
   }
 
   /** Makes one attempt at a unary call on the current connection. */
@@ -215,6 +224,11 @@ export class Node {
     this.failures = this.retryAt = 0;
     this.connectError = undefined;
     this.#isForeign = false;
+  }
+
+  #connected(): Connection {
+    if (!this.#connection) throw failure("UNREACHABLE", `${this.endpoint} is disconnected`, { retriable: true });
+    return this.#connection;
   }
 
   #unreachable(reason: string, message: string): QuorumqError {

@@ -3,6 +3,7 @@
 import { BlockList, isIP } from "node:net";
 import { resolve } from "node:path";
 import type { CallOptions, Logger } from "../options.js";
+import type { PluginOptions } from "../plugins.js";
 
 /** The TLS and credential options. Each one defaults to an environment variable. */
 export interface SecurityOptions {
@@ -29,7 +30,7 @@ export interface SecurityOptions {
 }
 
 /** The options of `connect`. */
-export interface ConnectOptions extends SecurityOptions, CallOptions {
+export interface ConnectOptions extends SecurityOptions, PluginOptions, CallOptions {
   /** `host:port` addresses, as a list or comma-separated. The default is `QUORUMQ_SERVERS`, then `quorumq dev`. */
   servers?: string | readonly string[];
   /** How long to try to reach a node. The default is 10,000. */
