@@ -124,8 +124,8 @@ async def test_a_declaration_shapes_the_topic_of_its_queue(library, observer):
     assert (again["alreadyExisted"], again["queue"]["policy"]["lengthMax"]) == (True, "2")
     again = await declare(config=QueueConfig(durable=True), policy=QueueConfig(length_max=5))
     assert again["queue"]["policy"]["lengthMax"] == "5"
-    with fails("AlreadyExists"):
-        await declare(partitions=2)
+    assert (await declare(partitions=2))["alreadyExisted"]
+    assert len((await observer.admin.describe_topic(queue["topic"])).partitions) == 3
     with fails("AlreadyExists"):
         await declare(partitions=3, config=QueueConfig(durable=True, priority_max=5))
     for name in ("partitions", "replication_factor"):
