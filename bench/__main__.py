@@ -37,6 +37,7 @@ from bench.run import Options, measure
 from bench.security_cost import COMPARED, security_cost
 from bench.storage_cost import BULK_SCENARIOS, storage_cost
 from bench.targets import PHASES, SCENARIOS
+from bench.typed_values import compare_values
 from bench.worst_input.command import worst_input
 from clients.conformance.driver import LANGUAGES, AdapterFailed, LibraryError
 from quorumq import QuorumqError
@@ -197,6 +198,24 @@ def client_ratios(languages: tuple[str, ...], rounds: int, scale: float, as_json
     Build the adapters first, with `make adapters`."""
     measurement = compare_clients(languages or LANGUAGES[1:], rounds=rounds, scale=scale)
     sys.exit(_report_one("clients", measurement, json.dumps if as_json else table))
+
+
+@main.command("values", context_settings=_HELP)
+@click.argument("languages", nargs=-1, type=click.Choice(LANGUAGES))
+@click.option("--rounds", type=click.IntRange(1), default=3, show_default=True)
+@click.option(
+    "--scale",
+    type=click.FloatRange(min=0.001, max=1),
+    default=1.0,
+    show_default=True,
+    help="Fraction of the full number of records.",
+)
+@click.option("--json", "as_json", is_flag=True, help="One JSON line instead of a table.")
+def value_costs(languages: tuple[str, ...], rounds: int, scale: float, as_json: bool) -> None:
+    """Alternate raw bytes, typed values and traced values in each client library.
+    Build the adapters first, with `make adapters`."""
+    measurement = compare_values(languages or LANGUAGES, rounds=rounds, scale=scale)
+    sys.exit(_report_one("values", measurement, json.dumps if as_json else table))
 
 
 def _scenario(name: str) -> click.Command:
