@@ -54,6 +54,7 @@ from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.queues_pb2 import DeclareQueueRequest
 
 _DESCRIBE_TOPIC = AccessRule(Action.DESCRIBE)
+_DESCRIBE_BY_NAME = AccessRule(Action.DESCRIBE, "topic", "name")
 _DELETE_RECORDS = AccessRule(Action.DELETE)
 _ADMIN_SUBSCRIPTION = AccessRule(Action.ADMIN, "topic", "subscription")
 _DEFINE_SUBSCRIPTION = AccessRule(Action.ADMIN, "topic", "name")
@@ -96,7 +97,7 @@ class AdminApi:
         self.create_topic = keeping_existing(
             change("CreateTopic", topics.create_topic, CREATE_TOPIC),
             query(
-                "CreateTopic",
+                "FindTopic",
                 partial(find_topic, topics.access),
                 AccessRule(None, "name"),
                 _declared_topic_rule,
@@ -143,11 +144,7 @@ class AdminApi:
                 _CREATE_SUBSCRIPTION,
                 _DEAD_LETTER_TARGET,
             ),
-            query(
-                "CreateSubscription",
-                partial(find_subscription, subscriptions),
-                AccessRule(Action.DESCRIBE, "topic", "name"),
-            ),
+            query("FindSubscription", partial(find_subscription, subscriptions), _DESCRIBE_BY_NAME),
         )
         self.alter_subscription = change(
             "AlterSubscription",
@@ -160,9 +157,7 @@ class AdminApi:
             "DeleteSubscription", subscriptions.delete_subscription, _DEFINE_SUBSCRIPTION
         )
         self.describe_subscription = query(
-            "DescribeSubscription",
-            partial(_describe_subscription, service),
-            AccessRule(Action.DESCRIBE, "topic", "name"),
+            "DescribeSubscription", partial(_describe_subscription, service), _DESCRIBE_BY_NAME
         )
         self.list_subscriptions = query(
             "ListSubscriptions",

@@ -71,7 +71,7 @@ class RoutingApi:
         change = admission.change
         self.declare_exchange = keeping_existing(
             change("DeclareExchange", self._declare, _declare_rule),
-            query("DeclareExchange", self._find_exchange, partial(_named_rule, Action.DESCRIBE)),
+            query("FindExchange", self._find_exchange, partial(_named_rule, Action.DESCRIBE)),
         )
         self.get_exchange = query("GetExchange", self._get, partial(_named_rule, Action.DESCRIBE))
         self.list_exchanges = query("ListExchanges", self._list_exchanges, AUTHENTICATED)
