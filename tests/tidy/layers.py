@@ -100,6 +100,8 @@ EXCEPTIONS = {
     _each(
         "node.partition", "coordinator group_rows mirrors mqtt_session redis_groups redis_streams"
     ): ("node.v1", "quorumq.v1"),
+    # The command of a stream's failures carries a protobuf message.
+    _each("node.partition", "stream_failures stream_skips"): ("node.v1",),
     _each("node.partition", "coordinator state"): ("google.protobuf",),
     # The attributes of a queue are part of its stored definition.
     _each("node.store.metadata", "holding_queues routing.filter_index"): (

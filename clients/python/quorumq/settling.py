@@ -118,7 +118,7 @@ class Settler:
         self.told_together_s = AWAITED_TOLD_TOGETHER_S  # unless it is known that nothing waits
         self.positions = positions
         self._wake = wake
-        self.retries = StreamRetries(self, give, wake)
+        self.retries = StreamRetries(positions, give=give, rewind=self._rewind, wake=wake)
         self._drop = drop
         self._on_lost = on_lost
         self.window_records = window_records
@@ -253,6 +253,9 @@ class Settler:
     def give_again(self, record: ConsumedRecord, action: Action) -> None:
         self.retries.give_again(record, action)
 
+    def _rewind(self, partition: int, first: int) -> None:
+        self.holder.rewind(partition, first, 0.0)
+
     def committed(self, result: messaging_pb2.CommitResult) -> None:
         """An answer to a position."""
         if not self.positions.answered(result.partition):
@@ -263,7 +266,7 @@ class Settler:
             if (at := self.positions.of(result.partition)).is_doubted:
                 at.is_doubted = False
                 if (reached := at.reached()) < at.position:
-                    self.holder.rewind(result.partition, reached, 0.0)
+                    self._rewind(result.partition, reached)
         elif result.error.retriable or not result.error.outcome_known:
             loop = asyncio.get_running_loop()
             loop.call_later(TOLD_AGAIN_S, self._commit_again, result.partition)

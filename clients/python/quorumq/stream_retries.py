@@ -9,32 +9,30 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from itertools import islice
-from typing import TYPE_CHECKING
 
 from quorumq.consumed import ACKED, HELD, OTHERWISE, Action, ConsumedRecord
 from quorumq.errors import FeatureNotEnabled
-from quorumq.stream_positions import AssignedPartition, FailureReport
+from quorumq.stream_positions import AssignedPartition, FailureReport, StreamPositions
 from quorumq.v1 import messaging_pb2 as pb
-
-if TYPE_CHECKING:
-    from quorumq.settling import Settler
 
 RETRY_S = 1.0
 _REPORTS_MAX = 64  # in one request, since each may have 32 KiB of headers
 
 
 class StreamRetries:
-    """`give(record, is_first)` delivers a record again. `wake` is called when there is something to
-    send."""
+    """`give(record, is_first)` delivers a record again, and `rewind(partition, first)` a partition.
+    `wake` is called when there is something to send."""
 
     def __init__(
         self,
-        settler: Settler,
+        positions: StreamPositions,
+        *,
         give: Callable[[ConsumedRecord, bool], None],
+        rewind: Callable[[int, int], None],
         wake: Callable[[], None],
     ) -> None:
-        self._settler = settler
-        self._positions = settler.positions
+        self._positions = positions
+        self._rewind = rewind
         self._give = give
         self._wake = wake
 
@@ -49,7 +47,7 @@ class StreamRetries:
         again = self.count_attempt(record, action)
         if self._positions.of(held.partition).is_transactional:
             # No later record could be committed before this one.
-            self._settler.holder.rewind(held.partition, record.offset, 0.0)
+            self._rewind(held.partition, record.offset)
         elif action.HasField("release"):
             asyncio.get_running_loop().call_soon(self._offer, again, True)
 
@@ -107,7 +105,7 @@ class StreamRetries:
             self._offer(record, False)  # Retries that went first could starve other partitions.
         if at.paused is not None and not at.reports:
             first = min((held.first_offset for held in at.paused), default=at.next_offset)
-            self._settler.holder.rewind(record.partition, first, 0.0)
+            self._rewind(record.partition, first)
         self._wake()
 
     def _offer(self, record: ConsumedRecord, is_first: bool) -> None:
