@@ -9,6 +9,8 @@ import sys
 import pytest
 import pytest_asyncio
 from opentelemetry import baggage, context, trace
+from opentelemetry.sdk.metrics import MeterProvider
+from opentelemetry.sdk.metrics.export import InMemoryMetricReader
 from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
@@ -17,8 +19,9 @@ from opentelemetry.semconv._incubating.attributes import messaging_attributes
 from opentelemetry.trace import SpanKind, StatusCode
 
 import quorumq
-from quorumq.errors import QuorumqError, TopicNotFound
+from quorumq.errors import NotFound, QuorumqError, TopicNotFound
 from quorumq.otel import context_of
+from quorumq.v1 import records_pb2
 
 TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 
@@ -287,3 +290,43 @@ async def test_a_transaction_continues_the_trace_and_shows_its_outcome(cluster, 
     (_, aborted), (request,) = spans.named("send emails"), spans.named("request")
     assert aborted.attributes["error.type"] == "quorumq.errors.TransactionAborted"
     assert aborted.parent.span_id == request.context.span_id
+
+
+async def test_publishing_has_a_span_for_each_record(traced, spans):
+    await traced.routing.declare_queue("emails")
+    await traced.routing.bind("amq.fanout", queue="emails")
+    record = records_pb2.Record(value=b"twice")
+    await traced.routing.publish_many("amq.fanout", [record, record])
+    await traced.routing.publish("", b"direct", routing_key="emails")
+    with pytest.raises(NotFound):
+        await traced.routing.publish("missing", b"never")
+
+    *sent, failed = spans.named("send")
+    assert [span.name for span in sent] == ["send amq.fanout", "send amq.fanout", "send emails"]
+    assert (failed.name, failed.status.is_ok) == ("send missing", False)
+    stored = [context_of(one) async for one in traced.reader("emails", follow=False)]
+    carried = [trace.get_current_span(one).get_span_context().span_id for one in stored]
+    assert carried == [span.context.span_id for span in sent]
+    assert not record.headers
+
+
+async def test_metrics_alone_count_each_record_once_and_add_no_headers(cluster, spans):
+    reader = InMemoryMetricReader()
+    provider = MeterProvider([reader], shutdown_on_exit=False)
+    async with quorumq.connect(cluster.servers, meter_provider=provider) as client:
+        await client.admin.create_topic("jobs")
+        await client.admin.create_subscription("jobs", "workers", kind="queue")
+        with spans.tracer.start_as_current_span("request"):
+            async with client.producer("jobs") as producer:
+                for _ in range(5):
+                    producer.send(b"job")
+        await client.pull("jobs", "workers", wait_ms=10_000)
+        async with client.consumer("jobs", "workers", window_records=10) as consumer:
+            # The last record is prefetched and released, and so does not count.
+            records = [await anext(consumer), *await consumer.getmany(2)]
+    assert [record.headers for record in records] == [()] * len(records)
+    (scope,) = reader.get_metrics_data().resource_metrics[0].scope_metrics
+    points = {metric.name: metric.data.data_points[0] for metric in scope.metrics}
+    assert points["messaging.client.sent.messages"].value == 5
+    assert points["messaging.client.consumed.messages"].value == 1 + len(records)
+    assert points["messaging.client.operation.duration"].explicit_bounds[0] == 0.005

@@ -72,6 +72,15 @@ def test_the_longest_retry_delay_can_be_a_timedelta(client):
     assert created.config.retry_delay_ms_max == 5_000
 
 
+def test_watching_the_status_ends_with_the_client(client):
+    with client.consumer("t", "q"):
+        statuses = client.watch_status()
+        assert [one.ready for one in next(statuses).consumers] == [True]
+    client.close()
+    assert [status.error.reason for status in statuses] == ["CLOSED"]
+    assert client.status().error.reason == "CLOSED"
+
+
 def test_every_call_is_there() -> None:
     for kind, there in (
         (BlockingClient, quorumq.Client),

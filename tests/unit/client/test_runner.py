@@ -156,6 +156,45 @@ async def test_a_missing_subscription_ends_the_run(client):
         await runner.run(client)
 
 
+async def test_a_declaration_keeps_a_queue_but_not_a_stream(client):
+    await client.admin.create_subscription("b", "log", kind="stream")
+    await client.send("a", b"job")
+    runner = Runner()
+    runner.handler("a", "q", declare=True)(lambda body: runner.stop())
+    await runner.run(client)
+    assert (await client.admin.list_subscriptions("a"))[0].config.dead_letter_topic == "dead"
+
+    runner.handler("b", "log", declare=True)(lambda body: None)
+    with pytest.raises(errors.AlreadyExists):
+        await runner.run(client)
+    assert (await client.status()).consumers == ()
+
+
+async def test_a_runner_is_not_ready_while_it_declares_and_stops_at_once(client, monkeypatch):
+    runner, declaring = Runner(), asyncio.Event()
+    runner.handler("a", "q", declare=True)(lambda body: None)
+
+    async def unanswered(_topic):
+        declaring.set()
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(client.admin, "declare_topic", unanswered)
+    async with asyncio.timeout(10), asyncio.TaskGroup() as tasks:
+        tasks.create_task(runner.run(client))
+        await declaring.wait()
+        assert not (await client.status()).ready
+        runner.stop()
+
+
+async def test_a_type_that_cannot_be_decoded_ends_the_run_before_any_record(client):
+    def handle(body: int | str): ...
+
+    runner = Runner()
+    runner.handler("a", "q")(handle)
+    with pytest.raises(TypeError, match="cannot decode"):
+        await runner.run(client)
+
+
 def plain_generator(body):
     yield
 

@@ -9,7 +9,7 @@ from enum import EnumType
 import pytest
 
 import quorumq
-from quorumq import errors
+from quorumq import errors, senders
 from quorumq.testing import MemoryBroker
 from quorumq.v1 import admin_pb2, messaging_pb2, records_pb2
 from tests.simulation.loop import run_simulation
@@ -31,6 +31,24 @@ def test_a_client_sends_to_any_topic() -> None:
             assert values == [b"%d" % n for n in range(0, 100, 2)]
             with pytest.raises(errors.TopicNotFound):
                 await client.send("nothing", b"")
+
+    run_simulation(lambda _: scenario(), seed=1)
+
+
+def test_a_client_keeps_few_producers_and_closes_no_busy_one(monkeypatch) -> None:
+    monkeypatch.setattr(senders, "SENDERS_MAX", 3)
+
+    async def scenario() -> None:
+        async with MemoryBroker() as broker, await broker.connect() as client:
+            topics = [f"t{number}" for number in range(10)]
+            for topic in topics:
+                await client.admin.create_topic(topic)
+            await asyncio.gather(*(client.send(topic, b"first") for topic in topics))
+            for topic in topics:
+                with pytest.raises(errors.TopicNotFound):
+                    await client.send(f"missing-{topic}", b"never")
+                assert (await client.send(topic, b"second")).offset == 1
+            assert len(client._producers) == 3
 
     run_simulation(lambda _: scenario(), seed=1)
 
