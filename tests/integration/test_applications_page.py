@@ -71,6 +71,9 @@ async def test_an_order_that_is_repeated_after_an_outage_is_billed_once(single_n
         return await post(order) != 202
 
     await until_none(lambda: refused({"id": "a-0", "cents": 5}))
+    if "fastapi" in server:
+        async with aiohttp.request("GET", url.replace("/orders", "/ready")) as response:
+            assert response.status == 200
     single_node.nodes[1].pause()
     try:
         assert await post(ORDER) == 503
