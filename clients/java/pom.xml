@@ -6,6 +6,7 @@
   <version>0.10.0-dev</version>
   <name>quorumq client</name>
   <description>Client library for the quorumq message broker</description>
+  <url>https://quorumq.io</url>
 
   <licenses>
     <license>
@@ -13,6 +14,14 @@
       <url>https://www.apache.org/licenses/LICENSE-2.0</url>
     </license>
   </licenses>
+  <developers>
+    <developer>
+      <name>The quorumq authors</name>
+    </developer>
+  </developers>
+  <scm>
+    <url>https://quorumq.io</url>
+  </scm>
 
   <properties>
     <maven.compiler.release>25</maven.compiler.release>
@@ -20,6 +29,9 @@
     <grpc.version>1.86.0</grpc.version>
     <opentelemetry.version>1.69.1</opentelemetry.version>
     <protobuf.version>4.37.1</protobuf.version>
+    <!-- An application's BOM chooses the runtime, and generated code fails on one that is older than
+         its protoc or than the jar it was compiled against. So the build uses this one for both. -->
+    <protobuf.oldest>4.28.3</protobuf.oldest>
     <slf4j.version>2.0.20</slf4j.version>
   </properties>
 
@@ -130,7 +142,7 @@
         <artifactId>protobuf-maven-plugin</artifactId>
         <version>5.1.14</version>
         <configuration>
-          <protoc>${protobuf.version}</protoc>
+          <protoc>${protobuf.oldest}</protoc>
           <sourceDirectories>
             <sourceDirectory>${project.basedir}/../../proto</sourceDirectory>
           </sourceDirectories>
@@ -170,6 +182,9 @@
             <arg>-Werror</arg>
             <!-- Without a class file for package-info.java, every build recompiles everything. -->
             <arg>-Xpkginfo:always</arg>
+            <!-- A module hides the same packages on the class path. -->
+            <arg>--module-path=${project.build.directory}/protobuf/protobuf-java-${protobuf.oldest}.jar</arg>
+            <arg>--add-modules=com.google.protobuf</arg>
           </compilerArgs>
         </configuration>
       </plugin>
@@ -209,40 +224,35 @@
       <plugin>
         <artifactId>maven-dependency-plugin</artifactId>
         <version>3.11.0</version>
+        <executions>
+          <execution>
+            <id>oldest-protobuf</id>
+            <phase>generate-sources</phase>
+            <goals>
+              <goal>copy</goal>
+            </goals>
+            <configuration>
+              <artifactItems>
+                <artifactItem>
+                  <groupId>com.google.protobuf</groupId>
+                  <artifactId>protobuf-java</artifactId>
+                  <version>${protobuf.oldest}</version>
+                  <outputDirectory>${project.build.directory}/protobuf</outputDirectory>
+                </artifactItem>
+              </artifactItems>
+            </configuration>
+          </execution>
+        </executions>
       </plugin>
       <plugin>
-        <groupId>com.diffplug.spotless</groupId>
-        <artifactId>spotless-maven-plugin</artifactId>
+        <artifactId>maven-javadoc-plugin</artifactId>
         <version>3.12.0</version>
         <configuration>
-          <java>
-            <includes>
-              <include>src/**/*.java</include>
-            </includes>
-            <googleJavaFormat>
-              <version>2.0.0</version>
-            </googleJavaFormat>
-          </java>
+          <!-- The proto files document the generated messages. -->
+          <excludePackageNames>io.quorumq.v1</excludePackageNames>
+          <doclint>all,-missing</doclint>
+          <legacyMode>true</legacyMode>
         </configuration>
-      </plugin>
-      <plugin>
-        <artifactId>maven-checkstyle-plugin</artifactId>
-        <version>3.6.0</version>
-        <configuration>
-          <configLocation>checkstyle.xml</configLocation>
-          <sourceDirectories>
-            <sourceDirectory>src</sourceDirectory>
-          </sourceDirectories>
-          <includeResources>false</includeResources>
-          <includeTestResources>false</includeTestResources>
-        </configuration>
-        <dependencies>
-          <dependency>
-            <groupId>com.puppycrawl.tools</groupId>
-            <artifactId>checkstyle</artifactId>
-            <version>14.6.0</version>
-          </dependency>
-        </dependencies>
       </plugin>
     </plugins>
   </build>

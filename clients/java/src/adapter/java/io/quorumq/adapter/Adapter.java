@@ -35,6 +35,7 @@ public final class Adapter {
       new PrintStream(new FileOutputStream(FileDescriptor.out), false, UTF_8);
 
   private Adapter() {
+    DevCommands.register(this);
     ClientCommands.register(this);
     ProducerCommands.register(this);
     ReaderCommands.register(this);

@@ -49,6 +49,9 @@ final class Json {
     if (cause instanceof IllegalArgumentException) {
       return Map.of("class", "Argument", "message", cause.getMessage());
     }
+    if (cause instanceof DevCommands.NotStarted) {
+      return Map.of("class", "Error", "message", cause.getMessage());
+    }
     if (!(cause instanceof QuorumqException error)) {
       LoggerFactory.getLogger(Adapter.class).error("Unexpected failure", cause);
       return Map.of("class", "Unexpected", "message", cause.toString());

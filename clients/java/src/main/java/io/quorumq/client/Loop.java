@@ -1,7 +1,9 @@
 package io.quorumq.client;
 
 import io.grpc.netty.shaded.io.netty.channel.EventLoop;
+import io.grpc.netty.shaded.io.netty.channel.EventLoopGroup;
 import io.grpc.netty.shaded.io.netty.channel.SingleThreadIoEventLoop;
+import io.grpc.netty.shaded.io.netty.channel.nio.NioEventLoopGroup;
 import io.grpc.netty.shaded.io.netty.channel.nio.NioIoHandler;
 import io.grpc.netty.shaded.io.netty.util.concurrent.DefaultThreadFactory;
 import java.util.concurrent.CompletableFuture;
@@ -25,13 +27,24 @@ import org.slf4j.LoggerFactory;
 final class Loop implements Executor {
   private static final Logger LOG = LoggerFactory.getLogger(Loop.class);
 
-  // An EventLoopGroup would start a non-daemon thread when it shuts down and delay the JVM's exit.
-  private final EventLoop events =
-      new SingleThreadIoEventLoop(
-          null, new DefaultThreadFactory("quorumq-io", true), NioIoHandler.newFactory());
+  private final EventLoop events = newEventLoop();
 
   /** Runs what may block: name resolution, TLS diagnosis and the program's callbacks. */
   final ExecutorService workers = Executors.newCachedThreadPool(daemons("quorumq-worker"));
+
+  @SuppressWarnings("deprecation")
+  private static EventLoop newEventLoop() {
+    ThreadFactory threads = new DefaultThreadFactory("quorumq-io", true);
+    try {
+      // A group would start a non-daemon thread when it shuts down, and delay the JVM's exit.
+      return new SingleThreadIoEventLoop(null, threads, NioIoHandler.newFactory());
+    } catch (NoClassDefFoundError olderNetty) {
+      // A BOM such as Spring Boot 4.1's selects a gRPC with Netty 4.1, whose loops need a group.
+      // Its next() has the same signature in both versions only through the interface.
+      EventLoopGroup group = new NioEventLoopGroup(1, threads);
+      return group.next();
+    }
+  }
 
   static ThreadFactory daemons(String name) {
     AtomicInteger count = new AtomicInteger();
