@@ -175,10 +175,11 @@ fuzz: setup .venv/fuzz/atheris ## Fuzz each parser, or those in FUZZ_TARGETS, fo
 LIBRARIES := go java typescript
 in_libraries = printf '%s\n' $(LIBRARIES) | xargs -P 2 -I % $(MAKE) --no-print-directory -C clients/% $(1)
 
-adapters: setup ## Build the conformance adapters of the Go, Java and TypeScript libraries
+adapters: setup ## Build the conformance adapters of all client libraries
 	$(call in_libraries,adapter)
+	$(MAKE) --no-print-directory -C clients/python adapter
 
-lint-programs: adapters ## Lint the console, those libraries and the suites' client programs, and build the latter
+lint-programs: adapters ## Lint the console, the other languages' libraries and the suites' client programs, and build the latter
 	$(MAKE) --no-print-directory -C node/console lint
 	$(call in_libraries,lint)
 	for suite in sqs kafka amqp amqp10 redis activemq mqtt; do $(MAKE) --no-print-directory -C tests/$$suite lint programs || exit; done
@@ -190,7 +191,7 @@ test-clients: setup ## Unit-test the Go, Java and TypeScript libraries (needs th
 # Some of these tests are bound by the CPU and have deadlines, so nothing else may run beside them.
 test-languages: CLUSTERS = 2
 test-languages: adapters ## Run the conformance suite of all client libraries (needs their toolchains)
-	$(PYTEST_REAL_NODES) tests/languages
+	ADAPTER_PYTHON=$(CURDIR)/clients/python/build/.installed/bin/python $(PYTEST_REAL_NODES) tests/languages
 
 # Prometheus, Helm, Kubernetes and SeaweedFS are installed from conda-forge into .cache/programs.
 test-operations: setup ## Test the console, deployment files and backups (needs Chromium and micromamba)
@@ -278,6 +279,7 @@ clean: ## Remove .venv, generated code and caches
 	rm -rf .venv clients/python/quorumq/v1 cluster/v1 node/v1 .mypy_cache .ruff_cache .pytest_cache .hypothesis dist
 	rm -rf clients/examples/go/gen
 	$(call in_libraries,clean)
+	$(MAKE) --no-print-directory -C clients/python clean
 	$(MAKE) --no-print-directory -C node/console clean
 	$(MAKE) --no-print-directory -C tests/sqs clean
 	$(MAKE) --no-print-directory -C tests/kafka clean

@@ -20,6 +20,7 @@ from google.protobuf.message import Message
 LANGUAGES = ("python", "go", "java", "typescript")
 ROOT = Path(__file__).resolve().parents[2]
 LINE_BYTES_MAX = 256 << 20
+_PYTHON = os.environ.get("ADAPTER_PYTHON", sys.executable)
 
 Json = dict[str, Any]
 
@@ -123,7 +124,7 @@ class RemoteObject:
 def adapter_command(language: str) -> list[str]:
     """Returns the command that starts an adapter. Raises AdapterFailed if it is not built."""
     if language == "python":
-        return [sys.executable, "-m", "clients.conformance.python_adapter"]
+        return [_PYTHON, "-m", "clients.conformance.python_adapter"]
     path = ROOT / "clients" / language / "build/adapter"
     if not path.exists():
         raise AdapterFailed(f"{path} is missing; run `make -C clients/{language} adapter`")
