@@ -94,7 +94,7 @@ type DeclareQueueOptions struct {
 	// Config and Policy are as for [Routing.DeclareQueue].
 	Config, Policy *pb.QueueConfig
 	// Partitions is the number of partitions of the queue's topic. The default is 1, or what an existing topic has. If
-	// the topic exists with another number, the call fails with [ErrAlreadyExists].
+	// the queue is missing but its topic has another number, the call fails with [ErrAlreadyExists].
 	Partitions int
 	// ReplicationFactor is that of the queue's topic, if the call creates it. The default is the cluster's.
 	ReplicationFactor int
