@@ -37,6 +37,8 @@ async def operate(world, random):
             producing = tasks.start(stream.produce(), name="produce")
             await stream.operate()
             await asyncio.wait([producing])
+            if not world.has_faults:  # The next consumer would repeat what waits behind a failure.
+                await stream.drain()
             tasks.cancel()
 
 
@@ -131,7 +133,7 @@ class _FailingStream:
         await self._admin.alter_subscription(*_STREAM, paused=False)
         async with TaskGroup("stream failures") as tasks:
             tasks.start(self.consume(), name="consume")
-            await self._drain()
+            await self.drain()
             tasks.cancel()
         async with world.client.reader(_LETTERS, start="earliest", follow=False) as reader:
             letters = Counter([one.value async for one in reader])
@@ -140,7 +142,7 @@ class _FailingStream:
             world.acted_on("stream_failures", _TOPIC, _LETTERS)
         world.violations += (("stream failures", text) for text in self._violations(letters))
 
-    async def _drain(self):
+    async def drain(self):
         give_up_at = now() + _DRAIN_S
         while now() < give_up_at:
             with suppress(QuorumqError):
