@@ -95,20 +95,16 @@ class AdminService:
         self.placement = AdminPlacement(cluster, router, access, self.topics, disk)
         self.definitions = TopicDefinitions(access, self.topics, self.placement, self.partitions)
         self.leaders = AdminLeaders(cluster, router, access, views)
-        other_readers = OtherReaders(router, subscription_views)
+        readers = OtherReaders(router, subscription_views)
         self.subscriptions = AdminSubscriptions(
-            access, router, offsets, subscription_views, pauses, other_readers
+            access, router, offsets, subscription_views, pauses, readers
         )
         self.removals = RemovalCounter(self.subscriptions, self.partitions)
         self.redrives = AdminRedrives(router, access, self.removals, self.operations)
         consumer_views = ConsumerViews(router, find_queue, owners, stream_groups)
         groups = CoordinatorLocator(cluster, router)
-        self.consumers = AdminConsumers(
-            access=access, router=router, views=consumer_views, groups=groups
-        )
-        self.records = AdminRecords(
-            router, access, offsets, find_queue, stream_failures, other_readers
-        )
+        self.consumers = AdminConsumers(access, router, consumer_views, groups)
+        self.records = AdminRecords(router, access, offsets, find_queue, stream_failures, readers)
         wall_ms = cluster.time.now_ms
         operations = TraceOperations(router, find_queue, consumers=consumer_views, wall_ms=wall_ms)
         self.traces = AdminTraces(access, operations)
