@@ -287,7 +287,10 @@ export class StreamLedger implements Ledger {
     const { arrival, index } = failed;
     const assignment = this.#assignments.get(arrival.batch.partition);
     const hasFailed = action.case !== "release";
-    if (!assignment) return failed.finish();
+    if (!assignment) {
+      failed.finish();
+      return;
+    }
     const failedAttempts = failed.failedAttempts + Number(hasFailed);
     const again = new HeldRecord({ ...arrival, time: now() }, index, failed.deliveryCount + 1, failedAttempts);
     assignment.records.set(again.offset, again);
