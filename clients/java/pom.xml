@@ -69,7 +69,9 @@
     <dependency>
       <groupId>tools.jackson.core</groupId>
       <artifactId>jackson-databind</artifactId>
-      <version>3.3.1</version>
+      <!-- Jackson 3 shares its annotations with Jackson 2, whose BOM sets their version. Later
+           lines fail with those of 2.21, which Spring Boot 3.5 has. -->
+      <version>3.1.10</version>
     </dependency>
     <dependency>
       <groupId>io.opentelemetry</groupId>
