@@ -157,8 +157,11 @@ export function varintFields(...fields: [number, number | bigint][]): Uint8Array
 }
 
 function encoded(record: OutgoingRecord, codec: Codec): EncodedRecord {
+  const { value } = record;
+  // The common case comes first, and needs no further check.
+  if (value instanceof Uint8Array || typeof value === "string") return record as EncodedRecord;
   checkShape(record);
-  return isBody(record.value) ? (record as EncodedRecord) : { ...record, value: bodyOf(record.value, codec) };
+  return isBody(value) ? (record as EncodedRecord) : { ...record, value: bodyOf(value, codec) };
 }
 
 function copy(data: OutgoingRecord["key"]): OutgoingRecord["key"] {
