@@ -123,8 +123,8 @@ class RemoteObject:
 
 def adapter_command(language: str) -> list[str]:
     """Returns the command that starts an adapter. Raises AdapterFailed if it is not built."""
-    if language == "python":
-        return [_PYTHON, "-m", "clients.conformance.python_adapter"]
+    if language in ("python", "python_h2"):
+        return [_PYTHON, "-m", f"clients.conformance.{language}_adapter"]
     path = ROOT / "clients" / language / "build/adapter"
     if not path.exists():
         raise AdapterFailed(f"{path} is missing; run `make -C clients/{language} adapter`")

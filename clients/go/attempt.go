@@ -29,6 +29,7 @@ type attempt struct {
 	tls           *tls.Config
 	renewals      int32
 	accepted      bool // The node has replied.
+	isStream      bool
 }
 
 // begin waits for the node's back-off and connection. The caller must end the attempt.
@@ -58,6 +59,9 @@ func (c *cluster) begin(ctx context.Context, n *node) (*attempt, *Error) {
 	a := &attempt{
 		cluster: c, node: n, channel: ch, parent: ctx,
 		authorization: c.security.authorization.get(), tls: ch.tls.Load(), renewals: c.security.renewals.Load(),
+	}
+	if err := c.security.wait.withhold(n.address, a.authorization, a.renewals >= renewalsMax); err != nil {
+		return nil, err
 	}
 	headers := metadata.MD{}
 	if id != "" {
@@ -100,6 +104,7 @@ func (a *attempt) succeeded() {
 	}
 	a.accepted, a.renewals = true, 0
 	a.cluster.security.renewals.Store(0)
+	a.cluster.security.wait.accepted()
 	a.cluster.mu.Lock()
 	defer a.cluster.mu.Unlock()
 	a.node.failures, a.node.cause, a.node.retryAt = 0, nil, time.Time{}
@@ -110,8 +115,10 @@ func (a *attempt) failure(err error) *Error {
 	c, e := a.cluster, a.interpret(err)
 	switch {
 	case a.parent.Err() != nil: // The caller gave up, which says nothing about the node.
-	case e.Class == ErrUnauthenticated:
-		e.Retriable = a.hasNewCredentials() || a.othersAccept(e)
+	case e.Class == ErrUnauthenticated && e.Detail != nil:
+		if e.Retriable = a.hasNewCredentials() || a.othersAccept(e); !e.Retriable {
+			c.security.wait.rejected(a.node.address, a.authorization, e)
+		}
 	case e.Reason == "WRONG_CLUSTER":
 		c.failed(a.node, e, 5*time.Second)
 		a.disconnect() // The host name may resolve to the right cluster next time.
@@ -132,7 +139,7 @@ func (a *attempt) interpret(err error) *Error {
 	if err == io.EOF {
 		return newError("CONNECTION_LOST", "%s ended the stream", a.node.address)
 	}
-	e := fromStatus(err)
+	e := fromStatus(err, a.isStream)
 	if e.Detail != nil {
 		return e
 	}

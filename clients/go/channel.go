@@ -171,7 +171,7 @@ func (h handshaker) ClientHandshake(ctx context.Context, authority string, conn 
 		return h.TransportCredentials.ClientHandshake(ctx, authority, conn)
 	}
 	h.ch.tls.Store(config)
-	return credentials.NewTLS(config).ClientHandshake(ctx, cmp.Or(config.ServerName, authority), conn)
+	return credentials.NewTLS(h.ch.security.verifying(config, h.ch.address)).ClientHandshake(ctx, cmp.Or(config.ServerName, authority), conn)
 }
 
 type countingConn struct {

@@ -23,6 +23,7 @@ type security struct {
 	tls           *reloader[*tls.Config] // Its value is nil without TLS.
 	authorization *reloader[Secret]      // Its value is empty without a token or password.
 	renewals      atomic.Int32           // Counts the changed credentials tried since a node last accepted some.
+	wait          credentialWait
 }
 
 func newSecurity(o Options) (*security, error) {
@@ -35,7 +36,7 @@ func newSecurity(o Options) (*security, error) {
 	if err := errors.Join(readIfPipe(&o.TokenFile, &o.Token), readIfPipe(&o.PasswordFile, &o.Password)); err != nil {
 		return nil, invalid("%w", err)
 	}
-	s := &security{options: o}
+	s := &security{options: o, wait: credentialWait{source: o.credentialSource(), log: o.Logger}}
 	s.tls = &reloader[*tls.Config]{what: "certificates", load: o.loadTLS, log: o.Logger}
 	s.authorization = &reloader[Secret]{what: "credentials", load: o.loadAuthorization, log: o.Logger}
 	if o.TokenFunc == nil {
@@ -62,7 +63,7 @@ func (o *Options) loadTLS() (*tls.Config, error) {
 		}
 	}
 	if o.CertFile != "" {
-		pair, err := tls.LoadX509KeyPair(o.CertFile, o.KeyFile)
+		pair, err := loadKeyPair(o.CertFile, o.KeyFile)
 		if err != nil {
 			return nil, fmt.Errorf("CertFile %s and KeyFile %s: %w", o.CertFile, o.KeyFile, err)
 		}
@@ -71,6 +72,15 @@ func (o *Options) loadTLS() (*tls.Config, error) {
 		config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &pair, nil }
 	}
 	return config, nil
+}
+
+func loadKeyPair(certFile, keyFile string) (tls.Certificate, error) {
+	certificate, certErr := readText(certFile)
+	key, keyErr := readText(keyFile)
+	if err := errors.Join(certErr, keyErr); err != nil {
+		return tls.Certificate{}, err
+	}
+	return tls.X509KeyPair([]byte(certificate), []byte(key))
 }
 
 func (o *Options) loadAuthorization() (Secret, error) {

@@ -80,7 +80,7 @@ func (ch *channel) explainHangUp(ctx context.Context) string {
 	if time.Since(d.madeAt) < 2*time.Second {
 		return d.problem
 	}
-	own, problem := ch.security.tls.get(), ""
+	own, problem := ch.security.verifying(ch.security.tls.get(), ch.address), ""
 	// This connection carries no request and no credentials, so the node's identity does not matter.
 	speaksTLS := speaksHTTP2(ctx, ch.address, &tls.Config{InsecureSkipVerify: true})
 	switch {

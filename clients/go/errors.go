@@ -138,14 +138,15 @@ var classByReason = func() map[string]Class {
 		ErrSessionLost:       "STALE_GENERATION SESSION_REPLACED SESSION_EXPIRED",
 		ErrLeaseLost:         "LEASE_LOST",
 		ErrFailedPrecondition: "STALE_PARTITIONS TOPIC_REPLACED EXPECTED_OFFSET NOT_ENOUGH_NODES OPERATION_CONFLICT " +
-			"TRANSACTION_TIMED_OUT TRANSACTION_NOT_OPEN READ_ONLY",
+			"TRANSACTION_TIMED_OUT TRANSACTION_NOT_OPEN READ_ONLY FAILED_PRECONDITION",
 		ErrTransactionAborted: "TRANSACTION_ABORTED",
 		ErrAlreadyExists:      "ALREADY_EXISTS",
 		ErrNotFound: "TOPIC_NOT_FOUND PARTITION_NOT_FOUND SUBSCRIPTION_NOT_FOUND RECORD_NOT_FOUND NODE_NOT_FOUND " +
 			"OPERATION_NOT_FOUND SESSION_NOT_FOUND USER_NOT_FOUND TOKEN_NOT_FOUND EXCHANGE_NOT_FOUND TRANSACTION_NOT_FOUND " +
-			"MIRROR_NOT_FOUND",
-		ErrOffsetOutOfRange:  "OFFSET_OUT_OF_RANGE",
-		ErrInvalidRequest:    "RECORD_TOO_LARGE BATCH_TOO_LARGE MALFORMED_BATCH EMPTY_BATCH BAD_NAME BAD_CONFIG BAD_REQUEST",
+			"MIRROR_NOT_FOUND NOT_FOUND",
+		ErrOffsetOutOfRange: "OFFSET_OUT_OF_RANGE",
+		ErrInvalidRequest: "RECORD_TOO_LARGE BATCH_TOO_LARGE MALFORMED_BATCH EMPTY_BATCH BAD_NAME BAD_CONFIG BAD_REQUEST " +
+			"REQUEST_TOO_LARGE",
 		ErrFeatureNotEnabled: "FEATURE_NOT_ENABLED",
 		ErrUnauthenticated:   "UNAUTHENTICATED",
 		ErrPermissionDenied:  "PERMISSION_DENIED",
@@ -161,16 +162,17 @@ var classByReason = func() map[string]Class {
 	return classes
 }()
 
-// reasonByCode interprets a status that comes from gRPC or a proxy rather than from a node.
+// reasonByCode interprets the status of a unary call that comes from gRPC or a proxy rather than from a node. Any other
+// code means a lost connection.
 var reasonByCode = map[codes.Code]string{
-	codes.Unavailable:      "CONNECTION_LOST",
-	codes.Canceled:         "CONNECTION_LOST",
-	codes.DeadlineExceeded: "TIMEOUT",
-	codes.InvalidArgument:  "BAD_REQUEST",
-	codes.Unimplemented:    "FEATURE_NOT_ENABLED",
-	codes.Unauthenticated:  "UNAUTHENTICATED",
-	codes.PermissionDenied: "PERMISSION_DENIED",
-	codes.Internal:         "INTERNAL",
+	codes.DeadlineExceeded:   "TIMEOUT",
+	codes.InvalidArgument:    "BAD_REQUEST",
+	codes.NotFound:           "NOT_FOUND",
+	codes.AlreadyExists:      "ALREADY_EXISTS",
+	codes.FailedPrecondition: "FAILED_PRECONDITION",
+	codes.Unimplemented:      "FEATURE_NOT_ENABLED",
+	codes.Unauthenticated:    "UNAUTHENTICATED",
+	codes.PermissionDenied:   "PERMISSION_DENIED",
 }
 
 // newError returns an error of the library's own, with the flags that its class implies.
@@ -217,16 +219,21 @@ func reasonName(reason pb.Reason) string {
 	return fmt.Sprintf("REASON_%d", reason)
 }
 
-// fromStatus converts the error of a gRPC call.
-func fromStatus(err error) *Error {
+// fromStatus converts the error of a gRPC call. Only a node can refuse a stream, because nobody else knows what the
+// stream has done so far.
+func fromStatus(err error, isStream bool) *Error {
 	st := status.Convert(err)
 	for _, detail := range st.Details() {
 		if detail, ok := detail.(*pb.Error); ok {
 			return fromProto(detail)
 		}
 	}
-	if reason, ok := reasonByCode[st.Code()]; ok {
-		return newError(reason, "%s", st.Message())
+	message, _, _ := strings.Cut(st.Message(), "\n") // An error page follows.
+	if reason, ok := reasonByCode[st.Code()]; ok && !isStream {
+		return newError(reason, "%s", message)
 	}
-	return newError("OUTCOME_UNKNOWN", "%s: %s", st.Code(), st.Message())
+	if !isStream && http413.MatchString(message) {
+		return errRequestTooLarge()
+	}
+	return newError("CONNECTION_LOST", "%s: %s", st.Code(), message)
 }

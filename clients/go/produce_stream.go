@@ -15,6 +15,7 @@ type produceStream struct {
 	producer *Producer
 	node     *node
 	attempt  *attempt // It is nil until the stream is open.
+	isSingle bool     // It carries one batch, and ends with the reply.
 	lastID   uint64
 	pending  map[uint64]pendingBatch
 	outbox   []outgoingBatch
@@ -32,11 +33,12 @@ type outgoingBatch struct {
 	list    []byte
 }
 
-func (p *Producer) startStream(n *node) *produceStream {
-	s := &produceStream{producer: p, node: n, pending: map[uint64]pendingBatch{}, wake: make(chan struct{}, 1)}
+func (p *Producer) startStream(n *node, isSingle bool) *produceStream {
+	s := &produceStream{producer: p, node: n, isSingle: isSingle, pending: map[uint64]pendingBatch{}, wake: make(chan struct{}, 1)}
 	p.background.Go(func() {
-		err := s.run()
-		p.update(func() { s.ended(err) })
+		if err := s.run(); err != nil {
+			p.update(func() { s.ended(err) })
+		}
 	})
 	return s
 }
@@ -49,7 +51,7 @@ func (s *produceStream) enqueue(q *sendQueue, b *batch, request *pb.ProduceReque
 	nudge(s.wake)
 }
 
-// run returns why the stream ended.
+// run returns why the stream ended, or nil if its single batch has a reply.
 func (s *produceStream) run() *Error {
 	p := s.producer
 	a, failure := p.client.cluster.begin(p.ctx, s.node)
@@ -59,6 +61,7 @@ func (s *produceStream) run() *Error {
 	var writer sync.WaitGroup
 	defer writer.Wait()
 	defer a.end()
+	a.isStream = true
 	stream, err := pb.NewMessagingServiceClient(a.channel).ProduceStream(a.ctx)
 	if err != nil {
 		return a.failure(err)
@@ -74,6 +77,9 @@ func (s *produceStream) run() *Error {
 		}
 		a.succeeded()
 		p.update(func() { s.answered(reply.GetProduced()) })
+		if s.isSingle && s.isIdle() {
+			return nil
+		}
 	}
 }
 
@@ -133,17 +139,26 @@ func (s *produceStream) answered(reply *pb.ProduceResponse) {
 // all that it stored, and says so with a known outcome.
 func (s *produceStream) ended(err *Error) {
 	p, now := s.producer, time.Now()
-	delete(p.streams, s.node)
+	if !s.isSingle {
+		delete(p.streams, s.node)
+	}
 	if !err.OutcomeKnown && !err.transient() { // A broken stream, unlike a reply, is no verdict on its batches.
 		err = newError("OUTCOME_UNKNOWN", "%s", err.summary())
 	}
 	written := s.lastID - uint64(len(s.outbox))
 	for _, id := range slices.Sorted(maps.Keys(s.pending)) {
-		own := *err
+		own, sent := *err, s.pending[id]
+		if err.isCut() {
+			sent.batch.cuts++
+		}
+		if s.isSingle && sent.batch.cuts >= cutsMax && http413.MatchString(err.Message) {
+			sent.queue.neverPasses(sent.batch)
+			own = *errRequestTooLarge().at("%s", s.node.address)
+		}
 		if id > written && !own.OutcomeKnown {
 			own.OutcomeKnown, own.Retriable = true, true
 		}
-		s.pending[id].queue.failed(s.pending[id].batch, &own, now)
+		sent.queue.failed(sent.batch, &own, now)
 	}
 	if err.Class == ErrUnauthenticated && !err.Retriable {
 		p.fail(err)
@@ -152,6 +167,9 @@ func (s *produceStream) ended(err *Error) {
 	for _, q := range p.active {
 		if q.inFlight == 0 && err.transient() {
 			q.cause = likelierCause(q.cause, err)
+			if err.RetryAfter > 0 { // The stream may have ended before it took a batch.
+				q.retryAt = now.Add(err.RetryAfter)
+			}
 		}
 	}
 	if len(p.active) > 0 && err.Reason != "THROTTLED" {

@@ -85,7 +85,7 @@ func (p *Producer) sendNext(q *sendQueue, now time.Time) (sent bool, retryAt tim
 	if due := p.dueAt(q, b); due.After(now) {
 		return false, due
 	}
-	stream := p.streamFor(q)
+	stream := p.streamFor(q, b)
 	if stream == nil {
 		return false, time.Time{}
 	}
@@ -121,12 +121,13 @@ func (p *Producer) request(q *sendQueue, b *batch) *pb.ProduceRequest {
 }
 
 // streamFor returns the stream to the partition's leader, or to any node while the leader is unknown or unreachable.
-// It returns nil while that stream is connecting, or while replies are due on another.
-func (p *Producer) streamFor(q *sendQueue) *produceStream {
+// It returns nil while that stream is connecting, or while replies are due on another. A batch that was cut off gets a
+// stream of its own, so that a proxy's body limit applies to it alone.
+func (p *Producer) streamFor(q *sendQueue, b *batch) *produceStream {
 	leader := p.leaders[q.partition]
 	n := p.client.cluster.healthy(leader.GetClientEndpoint())
 	if q.inFlight > 0 {
-		if n != nil && n != q.stream.node {
+		if q.stream.isSingle || n != nil && n != q.stream.node {
 			return nil
 		}
 		return q.stream
@@ -134,8 +135,12 @@ func (p *Producer) streamFor(q *sendQueue) *produceStream {
 	if n == nil {
 		n = p.client.cluster.pick()
 	}
+	if b.cuts > 0 {
+		q.stream, q.leaderEpoch = p.startStream(n, true), leader.GetLeaderEpoch()
+		return q.stream
+	}
 	if p.streams[n] == nil {
-		p.streams[n] = p.startStream(n)
+		p.streams[n] = p.startStream(n, false)
 	}
 	if p.streams[n].attempt == nil {
 		return nil
@@ -157,6 +162,7 @@ func (p *Producer) supervise(q *sendQueue, now time.Time) bool {
 		return false
 	}
 	switch leader := p.leaders[q.partition]; {
+	case q.stream.attempt == nil: // A stream for a single batch is still connecting.
 	case waited > hungAfter:
 		q.stream.attempt.leave("did not reply for " + hungAfter.String())
 	case leader.GetLeaderEpoch() > q.leaderEpoch && leader.GetClientEndpoint() != q.stream.node.address:

@@ -58,6 +58,7 @@ func (c *cluster) serveOn(ctx context.Context, n *node, stream resumable) (accep
 		return false, failure
 	}
 	defer a.end()
+	a.isStream = true
 	a.watch(streamProbeInterval, nil)
 	if err := stream.serve(a); err != nil {
 		return a.accepted, a.failure(err)

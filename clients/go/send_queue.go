@@ -3,6 +3,7 @@ package quorumq
 import (
 	"cmp"
 	"slices"
+	"strings"
 	"time"
 
 	pb "quorumq.io/client/quorumqv1"
@@ -165,6 +166,7 @@ func (q *sendQueue) answered(b *batch, reply *pb.ProduceResponse, now time.Time)
 func (q *sendQueue) failed(b *batch, err *Error, now time.Time) {
 	b.isInFlight, b.hasFailed = false, true
 	b.isInDoubt = b.isInDoubt || !err.OutcomeKnown
+	b.mayHavePassed = b.mayHavePassed || !err.OutcomeKnown && !err.isCut()
 	q.inFlight--
 	q.waitingSince = now
 	switch {
@@ -180,6 +182,16 @@ func (q *sendQueue) failed(b *batch, err *Error, now time.Time) {
 			delay = backoff(q.failures)
 		}
 		q.retryAt = now.Add(delay)
+	}
+}
+
+// neverPasses notes that the oldest batch exceeds a proxy's body limit by itself. The streams that were cut then ended
+// within or before that batch, so they stored neither it nor those behind it.
+func (q *sendQueue) neverPasses(b *batch) {
+	if b == q.batches[0] && !b.mayHavePassed {
+		for _, unstored := range q.batches {
+			unstored.isInDoubt = unstored.mayHavePassed
+		}
 	}
 }
 
@@ -207,7 +219,7 @@ func (q *sendQueue) noteStale(b *batch, results []*pb.ProduceResult) {
 	b.isInDoubt, b.isStale = false, true
 	for i, result := range results {
 		if result.Error == nil {
-			b.isInDoubt = true
+			b.isInDoubt, b.mayHavePassed = true, true
 			b.pin(i)
 		}
 	}
@@ -241,8 +253,7 @@ func (q *sendQueue) handleRejections(topic *pb.TopicMetadata, canRenew bool) *Er
 			b.rejection, q.isExpired = nil, true
 		case err.Class == ErrProducerFailed || err.Class == ErrNotFound || err.Reason == "TOPIC_REPLACED":
 			return rejectedInDoubt(err, b.isInDoubt)
-		case b.count > 1 && !b.isInDoubt && !b.isResolved &&
-			(err.Reason == "BATCH_TOO_LARGE" || err.Reason == "RECORD_TOO_LARGE"):
+		case b.count > 1 && !b.isInDoubt && !b.isResolved && strings.HasSuffix(err.Reason, "_TOO_LARGE"):
 			q.splitHead(topic)
 		default:
 			q.finish(b, nil, rejectedInDoubt(err, b.isInDoubt))

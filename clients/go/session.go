@@ -255,6 +255,9 @@ func (c consumeStream) handle(a *attempt, response *pb.ConsumeResponse) {
 		case *pb.ConsumeResponse_Status:
 			c.noteStatus(a, event.Status)
 		}
+		if len(c.session.leaders.leaderless) >= c.partitions && c.outage.shouldReport(now) {
+			c.putError(newError("NO_LEADER", "no partition of %s has a leader", c.topic))
+		}
 		if c.session.isBacklogged || c.phase == closing { // A reply may have made room.
 			c.sendBy(now)
 		}
@@ -271,7 +274,6 @@ func (c consumeStream) opened(opened *pb.Opened, now time.Time) {
 
 func (c consumeStream) noteStatus(a *attempt, status *pb.PartitionStatus) {
 	s := &c.session
-	before := len(s.leaders.leaderless)
 	// Resuming a queue takes seconds while a partition has no leader, so a node that serves others is given time.
 	s.leaders.note(a, status, func(leaderless map[uint32]bool) bool {
 		for partition := range s.lastLeases {
@@ -282,10 +284,6 @@ func (c consumeStream) noteStatus(a *attempt, status *pb.PartitionStatus) {
 		return true
 	})
 	c.outage.noteLeaders(len(s.leaders.leaderless) < c.partitions, time.Now())
-	// The patience exceeds the interval once the earlier streams of this outage have lasted that long together.
-	if now := len(s.leaders.leaderless); now > before && now == c.partitions && s.leaders.patience > outageReportInterval {
-		c.putError(newError("NO_LEADER", "no partition of %s has a leader", c.topic))
-	}
 	// The leader repeats this status until an operator cancels the record.
 	if err := fromProto(status.Error); err != nil && err.Class == ErrCorrupt && s.damage[status.Partition] != err.Message {
 		s.damage[status.Partition] = err.Message

@@ -136,6 +136,7 @@ func (c *Consumer) failed() error {
 type outage struct {
 	cause        *Error
 	since        time.Time
+	reportedAt   time.Time
 	isLeaderless bool
 	endsAt       time.Time // It is zero unless a stream is open and has reported nothing.
 }
@@ -146,7 +147,7 @@ func (o *outage) isOngoing(now time.Time) bool {
 
 func (o *outage) note(cause *Error, now time.Time) {
 	if !o.isOngoing(now) {
-		*o = outage{since: now}
+		*o = outage{since: now, reportedAt: now}
 	}
 	o.cause, o.endsAt = likelierCause(o.cause, cause), time.Time{}
 }
@@ -165,6 +166,15 @@ func (o *outage) noteOpened(opened *pb.Opened, now time.Time) {
 	if o.endsAt = now; o.isLeaderless {
 		o.endsAt = now.Add(millis(opened.HeartbeatIntervalMs) + time.Second)
 	}
+}
+
+// shouldReport returns true once in each outageReportInterval.
+func (o *outage) shouldReport(now time.Time) bool {
+	if now.Sub(o.reportedAt) < outageReportInterval {
+		return false
+	}
+	o.reportedAt = now
+	return true
 }
 
 // lasting returns the cause of an outage that has exceeded the tolerance, or nil.

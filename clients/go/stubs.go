@@ -68,6 +68,9 @@ func isTurnedAway(failure *Error) bool {
 // callOn returns a failure both as the library interprets it and as a gRPC status.
 func (s stubConn) callOn(ctx context.Context, n *node, start func(context.Context, *attempt) error) (*Error, error) {
 	a, failure := s.cluster.begin(ctx, n)
+	if failure != nil && failure.Class == ErrUnauthenticated { // The client waits for other credentials.
+		return failure, status.Error(codes.Unauthenticated, failure.Error())
+	}
 	if failure != nil {
 		return failure, status.Error(codes.Unavailable, failure.Error())
 	}

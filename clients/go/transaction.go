@@ -119,7 +119,7 @@ func (t *Transaction) ID() string {
 	return t.id
 }
 
-// Send adds a copy of a message for a topic. The message cannot have a DedupID. Send waits only when 1 MiB is buffered,
+// Send adds a copy of a message for a topic. The message cannot have a DedupID. Send waits only when 900 KB are buffered,
 // until that is stored.
 func (t *Transaction) Send(ctx context.Context, topic string, m Message) error {
 	return t.observe(ctx, topic, m, func(m Message) error { return t.send(ctx, topic, m) })
@@ -133,7 +133,7 @@ func (t *Transaction) send(ctx context.Context, topic string, m Message) error {
 	if m.Partition != nil && *m.Partition < 0 {
 		return invalid("Partition must not be negative")
 	}
-	return t.add(ctx, func() { t.buffer.addRecord(topic, m.Partition, record) })
+	return t.add(ctx, record, func() { t.buffer.addRecord(topic, m.Partition, record) })
 }
 
 // Publish is like [Transaction.Send] for an exchange, with the message's Subject as the routing key. The exchange ""
@@ -147,7 +147,7 @@ func (t *Transaction) publish(ctx context.Context, exchange string, m Message) e
 	if err != nil {
 		return err
 	}
-	return t.add(ctx, func() { t.buffer.addPublish(t.options.Namespace, exchange, record) })
+	return t.add(ctx, record, func() { t.buffer.addPublish(t.options.Namespace, exchange, record) })
 }
 
 func withoutDedupID(record *pb.Record, err error) (*pb.Record, error) {
@@ -251,10 +251,13 @@ func (t *Transaction) notOpen() *Error {
 	return cmp.Or(t.failure, newError("CLOSED", "the transaction has committed"))
 }
 
-func (t *Transaction) add(ctx context.Context, toBuffer func()) error {
+func (t *Transaction) add(ctx context.Context, record *pb.Record, toBuffer func()) error {
 	defer t.lock(ctx)()
 	if t.hasEnded {
 		return t.notOpen()
+	}
+	if !t.buffer.hasRoom(record) && t.step(t.buffer.take()) != nil {
+		return t.failure
 	}
 	toBuffer()
 	return t.stepIfFull().orNil()

@@ -11,7 +11,8 @@ import (
 )
 
 const (
-	stepBytes = 1 << 20
+	// stepBytes leaves room below nginx's default limit of 1 MiB for what is not counted.
+	stepBytes = 900_000
 	// stepItems leaves room for the positions among the 20,000 items that a step may have.
 	stepItems         = 10_000
 	publishRecordsMax = 1000
@@ -28,6 +29,11 @@ type stepBuffer struct {
 }
 
 func (b *stepBuffer) isFull() bool { return b.bytes >= stepBytes || b.items >= stepItems }
+
+// hasRoom reports whether the record may join the step. A record of any size can have a step of its own.
+func (b *stepBuffer) hasRoom(record *pb.Record) bool {
+	return b.items == 0 || b.bytes+len(record.Key)+len(record.Value) <= stepBytes
+}
 
 func (b *stepBuffer) take() *pb.TransactRequest {
 	request := &pb.TransactRequest{Records: b.records, Publishes: b.publishes, Acks: b.acks}

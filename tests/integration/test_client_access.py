@@ -224,8 +224,8 @@ async def test_a_throttled_producer_waits_on_its_node(tenant: Tenant) -> None:
         async with producer:
             futures = [producer.send(value) for _ in range(32)]
         assert [future.result().offset for future in futures] == list(range(32))
-        (used,) = [n for n in client.connection._nodes.values() if n._link or n._ended_links]
-        assert [link.cause.reason for link in used._ended_links if link.cause] == ["THROTTLED"]
+        (used,) = [n for n in client.connection._nodes.values() if n._link or n._other_links]
+        assert [link.cause.reason for link in used._other_links if link.cause] == ["THROTTLED"]
 
 
 @both_channels

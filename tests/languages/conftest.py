@@ -129,6 +129,12 @@ def languages(request):
     return chosen_languages(request.config)
 
 
+@pytest.fixture
+def transports(languages):
+    """The languages, and Python's second transport, which forked children use."""
+    return [*languages, "python_h2"] if "python" in languages else languages
+
+
 @pytest_asyncio.fixture(loop_scope="session")
 async def libraries(library_of, languages, cluster):
     """All languages in one test, so that they share its faults and timeouts."""

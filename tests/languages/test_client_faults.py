@@ -207,8 +207,6 @@ async def test_an_outage_fills_the_buffer_and_loses_nothing(languages):
 
 @pytest.mark.exhaustive
 async def test_a_consumer_reports_that_no_partition_has_a_leader(languages):
-    """The Python client takes a minute to do so, and is tested in simulated time."""
-
     async def begin(library):
         await library.create_topic(2)
         await library.subscribe()
@@ -216,11 +214,11 @@ async def test_a_consumer_reports_that_no_partition_has_a_leader(languages):
 
     async def wait(library):
         with fails("Unavailable", "NO_LEADER", retriable=True):
-            await poll(consumers[library], 100_000)
+            await poll(consumers[library], 55_000)
 
-    consumers, others = {}, [language for language in languages if language != "python"]
+    consumers = {}
     async with LocalCluster(3) as cluster, AsyncExitStack() as stack:
-        libraries = await own_libraries(stack, others, cluster.servers)
+        libraries = await own_libraries(stack, languages, cluster.servers)
         await in_parallel(libraries, begin)
         cluster.kill(1)
         cluster.kill(2)

@@ -1,12 +1,17 @@
 """TLS, every kind of credentials, their renewal, and the errors of access control."""
 
+import asyncio
 import os
+from functools import partial
 
 import pytest_asyncio
+from grpc import StatusCode
 
 from clients.conformance.driver import running_adapter
 from node.base.tls.directory import TlsDirectory
 from quorumq import connect
+from quorumq.v1.errors_pb2 import Error
+from tests.languages.interceptor import Abort
 from tests.languages.steps import (
     assert_error,
     background,
@@ -148,6 +153,69 @@ async def test_open_streams_switch_to_a_renewed_token(library, secured, root, tm
             await root.security.revoke_token(old.token.token_id)
         await settle(consumer, record)
         assert numbers([record]) == numbers(await read(reader, 1)) == [number]
+
+
+async def test_workers_wait_for_a_changed_password(library_of, transports, secured, root, tmp_path):
+    async def scenario(library):
+        user, path = library.topic, tmp_path / library.topic
+        await add_user(root, user)
+        replace_file(path, PASSWORD)
+        await library.connect(ca_file=secured.tls.ca_file, user=user, password_file=path)
+        producer, consumer = await library.open("producer"), await library.consumer()
+        reader = await library.open("reader")
+        await store(producer, numbered(1, partition=0))
+        held = await receive(consumer)
+        await root.security.alter_user(user, password="another password")
+        await library.until_logged("Waiting up to 10 minutes", str(path))
+        async with background(store(producer, numbered(5, first=1, partition=0))) as storing:
+            with fails("Unauthenticated", "UNAUTHENTICATED"):
+                await library.admin("describe_topic", timeout_ms=1_500)
+            replace_file(path, "another password")
+            await storing
+        await settle(consumer, held)
+        for number in range(1, 6):
+            await settle(consumer, record := await receive(consumer))
+            assert numbers([record]) == [number]
+        assert numbers(await read(reader, 6)) == list(range(6))
+
+    await in_parallel([await library_of(one, secured.servers) for one in transports], scenario)
+
+
+async def test_a_waiting_client_spares_the_node(library_of, transports, interceptor, tmp_path):
+    def reject(_request):
+        raise Abort(StatusCode.UNAUTHENTICATED, rejection)
+
+    async def begin(library):
+        replace_file(tmp_path / library.topic, library.topic)
+        await library.connect(token_file=tmp_path / library.topic)
+        await library.create_topic()
+        producers[library] = await library.open("producer")
+
+    async def wait(library):
+        describe = partial(library.admin, "describe_topic")
+        with fails("Unauthenticated", retriable=True, outcome_known=True):
+            await describe(timeout_ms=900)
+        sending = send(producers[library], numbered(1))
+        waiting[library] = asyncio.gather(sending, *(describe() for _ in range(20)))
+        await asyncio.sleep(2.5)  # Each of them tries again twice.
+        header = f"Bearer {library.topic}"
+        assert len([1 for _, sent in interceptor.metadata if header in sent.values()]) <= 3
+
+    async def resume(library):
+        """The rejected token has become valid again."""
+        assert "error" not in (await waiting[library])[0][0]
+
+    rejection = Error(reason="REASON_UNAUTHENTICATED", message="revoked", outcome_known=True)
+    libraries = [await library_of(one, interceptor.endpoint) for one in transports]
+    producers, waiting = {}, {}
+    await in_parallel(libraries, begin)
+    interceptor.reset()
+    interceptor.on_request |= dict.fromkeys(
+        ["DescribeTopic", "GetMetadata", "ProduceStream"], reject
+    )
+    await in_parallel(libraries, wait)
+    interceptor.reset()
+    await in_parallel(libraries, resume)
 
 
 async def test_a_revoked_token_ends_a_consumer_and_a_producer(library, secured, root):

@@ -58,6 +58,7 @@ class Batch:
         "body",
         "count",
         "created_at",
+        "cuts",
         "duplicate",
         "error",
         "error_read",
@@ -67,6 +68,7 @@ class Batch:
         "is_open",
         "is_stale",
         "key_hashes",
+        "may_have_passed",
         "parts",
         "pieces",
         "pinned",
@@ -97,6 +99,8 @@ class Batch:
         self.attempt = 0  # of sending; tells late answers from the awaited one
         self.sent_at = 0.0
         self.in_doubt = False  # some attempt may have stored it, or may yet
+        self.cuts = 0  # attempts that may have ended at a proxy's body limit
+        self.may_have_passed = False  # it is in doubt for another reason than those
         self.is_stale = False  # the last attempt ended with STALE_PARTITIONS
         self.was_first = False  # when it was sent last, all before it was acknowledged
         self.refusals = 0  # for backoff
@@ -125,6 +129,11 @@ class Batch:
         return self.base_offset >= 0 or (
             bool(self.pieces) and all(piece.is_stored for piece in self.pieces)
         )
+
+    def note_doubt(self, *, is_cut: bool = False) -> None:
+        """An attempt has ended with an unknown outcome."""
+        self.in_doubt = True
+        self.may_have_passed |= not is_cut
 
     def seal(self, *, compress: bool) -> None:
         """Take no more records; build the RecordBatch."""
@@ -179,7 +188,7 @@ class Batch:
             if has_key:
                 pieces[queue].key_hashes.append(crc32(record.key))
         if self.queue in pieces:
-            pieces[self.queue].in_doubt = self.in_doubt
+            pieces[self.queue].in_doubt = pieces[self.queue].may_have_passed = self.in_doubt
         self.pieces = list(pieces.values())
         return self._seal_pieces(compress=compress)
 
@@ -385,6 +394,20 @@ class PartitionQueue:
         stored = {index for index, result in enumerate(results) if not result.HasField("error")}
         stale.pinned |= stored
         stale.in_doubt, stale.is_stale = bool(stored), True
+        stale.may_have_passed |= bool(stored)
+
+    def never_passes(self, batch: Batch) -> None:
+        """The oldest batch exceeds a proxy's body limit by itself. The streams that were cut then
+        ended within or before that batch, so they stored neither it nor those behind it."""
+        if batch is self.outstanding[0] and not batch.may_have_passed:
+            for unstored in self.outstanding:
+                unstored.in_doubt &= unstored.may_have_passed
+
+    def next_was_cut(self) -> bool:
+        """Returns whether the batch to send next has been cut off before."""
+        if len(self.outstanding) == self.sent:
+            return bool(self.sealed and self.sealed[0].cuts)
+        return next(b for b in self.outstanding if b.state is BatchState.WAITING).cuts > 0
 
     def take_all(self, *, compress: bool) -> list[Batch]:
         """Empties a queue that has nothing in flight or in doubt, and frees its sequences."""

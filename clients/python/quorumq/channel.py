@@ -14,7 +14,7 @@ from typing import Protocol, Self, runtime_checkable
 
 import grpc
 
-from quorumq.errors import Metadata
+from quorumq.errors import Metadata, reported_error
 
 # Request metadata that names the cluster a call is meant for.
 CLUSTER_ID_HEADER = "quorumq-cluster-id"
@@ -72,6 +72,12 @@ class CallFailed(Exception):
         self.code = code
         self.details = details
         self.trailers = tuple(trailers)
+
+    @property
+    def is_refusal(self) -> bool:
+        """Whether a node, and not a proxy, has turned the client away."""
+        refuses = self.code in (grpc.StatusCode.ABORTED, grpc.StatusCode.UNAUTHENTICATED)
+        return refuses and reported_error(self.details, self.trailers) is not None
 
 
 class ResponseStream[R](Protocol):

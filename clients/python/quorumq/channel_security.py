@@ -12,7 +12,8 @@ from functools import partial
 from grpc import StatusCode
 
 from quorumq.channel import CallFailed
-from quorumq.errors import from_status
+from quorumq.credential_wait import RETRY_AFTER_MS, CredentialWait
+from quorumq.errors import reported_error
 from quorumq.http_proxy import is_loopback
 from quorumq.reloading import Reloading
 from quorumq.secret_files import read_secret
@@ -26,6 +27,7 @@ TOKEN_BYTES_MAX = 15_000  # Nodes limit the whole header to 16,000 bytes.
 PASSWORD_BYTES_MAX = 1024
 
 _TOKEN = re.compile(r"[!-~]+")
+_RETRIABLE = ("quorumq-retriable", "true")
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +37,7 @@ class Presented:
     metadata: tuple[tuple[str, str], ...] = field(repr=False)
     material: ClientTls | None
     renewals: int
+    endpoint: str
 
 
 class ChannelSecurity:
@@ -46,6 +49,7 @@ class ChannelSecurity:
         options.check()
         self.options = options = _with_pipes_read(options)
         self._renewals = 0  # since a node last accepted the credentials
+        self._wait = CredentialWait(_source(options))
         self._material: Reloading[ClientTls] | None = None
         self._header: Reloading[str] | None = None
         if options.uses_tls:
@@ -74,14 +78,17 @@ class ChannelSecurity:
             f" {label('tls')} to false"
         )
 
-    def present(self, material: ClientTls | None) -> Presented:
-        """Returns the credentials for a call on a connection that was made with `material`."""
+    def present(self, material: ClientTls | None, endpoint: str) -> Presented:
+        """Returns the credentials for a call on a connection that was made with `material`.
+        Raises CallFailed if the endpoint has just rejected them."""
         metadata = () if self._header is None else (("authorization", self._header.get()),)
-        return Presented(metadata, material, self._renewals)
+        self._wait.withhold(endpoint, metadata, is_renewal_spent=self._renewals >= RENEWALS_MAX)
+        return Presented(metadata, material, self._renewals, endpoint)
 
     def accepted(self) -> None:
         """Notes that a call has received a response."""
         self._renewals = 0
+        self._wait.accepted()
 
     def has_new_certificate(self, material: ClientTls | None) -> bool:
         """Returns whether a new connection would present another client certificate."""
@@ -90,21 +97,22 @@ class ChannelSecurity:
         return self._material.reload().certificate != material.certificate
 
     def explain(self, failure: CallFailed, sent: Presented, *, was_accepted: bool) -> CallFailed:
-        """Makes UNAUTHENTICATED retriable if the credentials have changed since the call began,
-        and otherwise adds the remedy. Other failures are returned as they are."""
+        """Adds the remedy to UNAUTHENTICATED. A node's rejection becomes retriable if the
+        credentials have changed since the call began, or with a delay if they still may."""
         if failure.code is not StatusCode.UNAUTHENTICATED:
             return failure
+        rejection = reported_error(failure.details, failure.trailers)
+        if rejection is None:
+            return CallFailed(failure.code, f"{failure.details}. {self._remedy()}")
         renewals = 0 if was_accepted else sent.renewals
-        retriable = self._has_changed(sent) and renewals < RENEWALS_MAX
-        if retriable:
+        is_renewed = self._has_changed(sent) and renewals < RENEWALS_MAX
+        message = f"{rejection.message.rstrip('.')}. {self._remedy()}"
+        if is_renewed:
             self._renewals = max(self._renewals, renewals + 1)
-        message = from_status(failure.code, failure.details, failure.trailers).message
-        trailers = (
-            ("quorumq-reason", "UNAUTHENTICATED"),
-            ("quorumq-retriable", "true" if retriable else "false"),
-            ("quorumq-outcome", "known"),
-        )
-        return CallFailed(failure.code, f"{message.rstrip('.')}. {self._remedy()}", trailers)
+            return _rejection(message, _RETRIABLE)
+        waiting = _rejection(message, _RETRIABLE, ("quorumq-retry-after-ms", str(RETRY_AFTER_MS)))
+        is_waiting = self._wait.rejected(sent.endpoint, sent.metadata, waiting)
+        return waiting if is_waiting else _rejection(message)
 
     def _has_changed(self, sent: Presented) -> bool:
         if self._header is None:
@@ -125,6 +133,20 @@ class ChannelSecurity:
         if options.cert_file:
             return f"Check the certificate {options.cert_file} and the user that it names"
         return f"Set {label('token_file')}, {label('user')} or {label('cert_file')}"
+
+
+def _rejection(message: str, *trailers: tuple[str, str]) -> CallFailed:
+    fixed = ("quorumq-reason", "UNAUTHENTICATED"), ("quorumq-outcome", "known")
+    return CallFailed(StatusCode.UNAUTHENTICATED, message, (*fixed, *trailers))
+
+
+def _source(options: ConnectOptions) -> str:
+    """Names what the client rereads, or nothing if its credentials are fixed."""
+    if callable(options.token):
+        return "the token function"
+    if options.token or options.password:
+        return ""
+    return os.fspath(options.token_file or options.password_file or options.cert_file or "")
 
 
 def _with_pipes_read(options: ConnectOptions) -> ConnectOptions:

@@ -85,7 +85,8 @@ def is_throttled(error: QuorumqError) -> bool:
 
 
 def _is_renewable(error: QuorumqError) -> bool:
-    return isinstance(error, Unauthenticated) and error.retriable
+    """Returns whether the credentials have changed since they were rejected."""
+    return isinstance(error, Unauthenticated) and error.retriable and error.retry_after_ms is None
 
 
 class NodeConnection:
@@ -101,7 +102,7 @@ class NodeConnection:
         self._channel: Channel | None = None
         self._abandoned: list[Channel] = []
         self._link: Link | None = None
-        self._ended_links: list[Link] = []
+        self._other_links: list[Link] = []  # ended or single ones, until their tasks are done
         self._rng = rng
         self._tasks = tasks
 
@@ -126,15 +127,28 @@ class NodeConnection:
     def link(self) -> Link:
         """The live link, made if there is none."""
         if self._link is None:
-            self._link = ProduceLink(
-                self.channel,
-                _PRODUCE_BYTES,
-                attach_id=with_request_id,
-                id_of=_request_id,
-                on_end=self._link_ended,
-                connect_timeout_s=CONNECT_TIMEOUT_S,
-            )
+            self._link = self._new_link(self._link_ended, is_single=False)
         return self._link
+
+    def single_link(self) -> Link:
+        """A link of its own for one request."""
+        link = self._new_link(lambda _cause: None, is_single=True)
+        self._keep(link)
+        return link
+
+    def _new_link(self, on_end: Callable[[QuorumqError], None], *, is_single: bool) -> Link:
+        return ProduceLink(
+            self.channel,
+            _PRODUCE_BYTES,
+            attach_id=with_request_id,
+            id_of=_request_id,
+            on_end=on_end,
+            connect_timeout_s=CONNECT_TIMEOUT_S,
+            is_single=is_single,
+        )
+
+    def _keep(self, link: Link) -> None:
+        self._other_links = [*(other for other in self._other_links if other.alive), link]
 
     def succeeded(self) -> None:
         self.failures = 0
@@ -163,8 +177,8 @@ class NodeConnection:
     async def close(self) -> None:
         self._closed = True
         if self._link is not None:
-            self._ended_links.append(self._link)
-        for link in self._ended_links:
+            self._other_links.append(self._link)
+        for link in self._other_links:
             await link.close()
         if self._channel is not None:
             self._abandoned.append(self._channel)
@@ -177,8 +191,7 @@ class NodeConnection:
 
     def _link_ended(self, cause: QuorumqError) -> None:
         if self._link is not None:
-            self._ended_links = [link for link in self._ended_links if link.outstanding]
-            self._ended_links.append(self._link)
+            self._keep(self._link)
             self._link = None
         # A node that throttles has not failed, and leaving it would evade its quota.
         if self.failures or not (is_throttled(cause) or _is_renewable(cause)):
@@ -378,7 +391,7 @@ class Connection:
     async def others_accept(self, node: NodeConnection, error: QuorumqError) -> bool:
         """Returns whether `node` rejected credentials that another node accepts. It may have other
         settings or an outdated catalog, and is then avoided for a while."""
-        if not isinstance(error, Unauthenticated) or error.retriable:
+        if not isinstance(error, Unauthenticated) or _is_renewable(error):
             return False
         now = asyncio.get_running_loop().time()
         others = [one for one in self._nodes.values() if one is not node and one.usable(now)]

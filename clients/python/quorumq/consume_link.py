@@ -53,6 +53,7 @@ SERVES_OTHERS_S = 60.0
 SILENCE_S_MAX = 20.0  # nodes say something every 15 s at least
 TROUBLE_TOLD_S = 20.0  # by then a new stream has heard of all partitions without a leader
 SLOW_NETWORK_S = 60.0  # two streams that fell silent within it are taken for a slow network
+LEADERS_CHECKED_S = 5.0  # the interval, while a node reports a partition without one
 HEARTBEATS = 5  # per session timeout: most of it is left when the node is lost
 _HEARTBEAT_STEPS = 3  # per interval
 _TIMER_SLACK_S = 0.02  # Timers can fire early by the resolution of the clock.
@@ -103,7 +104,7 @@ class ConsumeLink:
         self._silent_at: deque[float] = deque(maxlen=2)  # when the last streams fell silent
         self._queued: dict[int, None] = {}  # partitions that gave records of a queue
         self._failing_since: float | None = None
-        self._leaderless_since: float | None = None
+        self._leader_watch: asyncio.Task[None] | None = None
         self._damage: dict[int, str] = {}  # by partition, as the program was told
         self._tasks = Tasks(report)
         # A window that adapts begins at its maximum here, and grows if the consumer is fast.
@@ -128,7 +129,7 @@ class ConsumeLink:
                     return
                 error: QuorumqError = ConnectionLost(f"{node.endpoint} ended the stream")
             except CallFailed as failure:
-                error = from_status(failure.code, failure.details, failure.trailers)
+                error = from_status(failure.code, failure.details, failure.trailers, is_stream=True)
             except ConnectionLost as lost:
                 error = lost
             self.outage.stream_failed(node.endpoint, error)
@@ -326,6 +327,7 @@ class ConsumeLink:
                 self._take_other(event, response)
             if leaderless:
                 self.outage.may_lack_leaders = True
+                self._watch_leaders()
                 self._check_patience(node, leaderless)
             if self._is_closing:
                 self._wake_writer()  # it waits for the last answer
@@ -415,8 +417,6 @@ class ConsumeLink:
         if isinstance(error, ConnectionLost | Unreachable) or error.reason == "NODE_DRAINING":
             node.failed()
             self._losses.connection_lost()
-        if error.reason == "NO_LEADER":
-            await self._tell_outage()
         self._failures += 1
         now = asyncio.get_running_loop().time()
         if self._failing_since is None:
@@ -429,19 +429,25 @@ class ConsumeLink:
         elif self._failures > 1:  # the first time, another node can be asked at once
             await asyncio.sleep(backoff_s(self._failures, self._connection.rng))
 
+    def _watch_leaders(self) -> None:
+        if self._leader_watch is None or self._leader_watch.done():
+            name = f"leaders of {self._opening.topic}"
+            self._leader_watch = self._tasks.start(self._tell_outage(), name=name)
+
     async def _tell_outage(self) -> None:
-        """Once in a while, if no partition at all has a leader: else the program waits without
-        knowing for what."""
-        topic, now = self._opening.topic, asyncio.get_running_loop().time()
-        try:
-            told = await self._connection.metadata([topic], timeout_s=METADATA_TIMEOUT_S)
-        except QuorumqError:
-            return  # asked again before long
-        if any(row.HasField("leader") for known in told.topics for row in known.partitions):
-            self._leaderless_since = None
-        elif self._leaderless_since is None:
-            self._leaderless_since = now
-        elif now - self._leaderless_since > self._timeout_s:
-            self._leaderless_since = None
-            text = f"no partition of {topic} has a leader"
-            self._inbox.put(Unavailable(text, reason="NO_LEADER"))
+        """Once in a while, as long as no partition at all has a leader: else the program waits
+        without knowing for what."""
+        topic, now = self._opening.topic, asyncio.get_running_loop().time
+        told_at = now()
+        while True:
+            await asyncio.sleep(min(LEADERS_CHECKED_S, self._timeout_s))
+            try:
+                found = await self._connection.metadata([topic], timeout_s=METADATA_TIMEOUT_S)
+            except QuorumqError:
+                return  # Its streams fail too, which is reported elsewhere.
+            if any(row.HasField("leader") for known in found.topics for row in known.partitions):
+                return
+            if now() - told_at >= self._timeout_s:
+                told_at = now()
+                text = f"no partition of {topic} has a leader"
+                self._inbox.put(Unavailable(text, reason="NO_LEADER"))

@@ -7,6 +7,8 @@ linger is over, when an answer came or a link broke, and by timers. Rules:
   before anything new. A node refuses what comes out of order, so nothing overtakes.
 - A link that broke: its batches go to another node at once, for any node forwards, and holds a
   request while there is no leader.
+- A batch whose link was cut is sent again on a link of its own, so that a proxy's body limit
+  applies to it alone.
 - A batch keeps its sequence while a copy of it may be stored (see PartitionQueue); a producer whose
   identity no longer works stops, rather than number its batches anew.
 - A batch that no node will ever take, and that is certainly not stored, fails alone, or is cut if
@@ -46,6 +48,8 @@ from quorumq.errors import (
     Unauthenticated,
     Unreachable,
     from_message,
+    is_cut,
+    too_large_for_proxy,
     unfinished,
 )
 from quorumq.opening import Renewal
@@ -59,9 +63,10 @@ OPEN_S_MAX = 1.0  # a batch takes records, for all of them have the time limit o
 STALLED_S = 1.0  # unanswered so long: ask who leads
 SILENT_S = 15.0  # above the 10 s that a node holds a request: it hangs
 DRAINING_AVOIDED_S = 1.0
+CUTS_MAX = 3  # of a batch, before a proxy's status 413 counts as a verdict on it
 # What is refused so is refused whatever the batch holds.
 _OF_THE_PRODUCER = (ProducerFailed, TopicReplaced, NotFound)
-_TOO_LARGE = ("RECORD_TOO_LARGE", "BATCH_TOO_LARGE")
+_TOO_LARGE = ("RECORD_TOO_LARGE", "BATCH_TOO_LARGE", "REQUEST_TOO_LARGE")
 
 
 class Delivery:
@@ -214,7 +219,11 @@ class Delivery:
     def _link_of(self, queue: PartitionQueue, now: float) -> Link | None:
         """Where the partition's next batch goes. None: first the answers that are under way must
         come, or no node can be asked yet."""
-        link = queue.link
+        link, needs_own = queue.link, queue.next_was_cut()
+        if needs_own or (link is not None and link.is_single):
+            if queue.sent:
+                return None
+            link = None
         leader = self._connection.leader_node(self._route, queue.partition)
         if leader is not None and leader.failures and not leader.link().connected:
             leader = None  # it is being tried: until it is reached, others forward
@@ -230,7 +239,7 @@ class Delivery:
         if not node.usable(now):
             self._pause(queue, node.retry_at - now)
             return None
-        queue.link = node.link()
+        queue.link = node.single_link() if needs_own else node.link()
         queue.leader_epoch = self._route.leader_epoch(queue.partition)
         return queue.link
 
@@ -263,7 +272,7 @@ class Delivery:
             if not (answer.results or answer.HasField("error")):
                 self._stored(batch, answer)
             elif awaited and queue.repeatable and (missing := _unfinished(answer)) is not None:
-                batch.in_doubt = True
+                batch.note_doubt()
                 self._retry(batch, missing)
             elif awaited and (stale := _stale_error(answer)) is not None:
                 queue.note_stale(batch, answer.results)
@@ -297,17 +306,28 @@ class Delivery:
         if link is not None and link.cause is not None and self._declined(batch, link, link.cause):
             return
         batch.queue.trouble = str(error)
-        batch.in_doubt |= not error.outcome_known
-        if batch.in_doubt and not batch.queue.repeatable:
+        batch.cuts += is_cut(error)
+        if not error.outcome_known:
+            batch.note_doubt(is_cut=is_cut(error))
+        was_alone = link is not None and link.is_single
+        if was_alone and batch.cuts >= CUTS_MAX and (verdict := too_large_for_proxy(error.message)):
+            batch.queue.never_passes(batch)
+            self._refused(batch, verdict)
+        elif batch.in_doubt and not batch.queue.repeatable:
             self._fail(batch, error)
         else:
+            if link is not None and was_alone:  # A shared link tells its node itself.
+                self._connection.node(link.endpoint).failed()
             self._wait(batch)
         self._connection.refresh_soon(self._route)
 
     def _declined(self, batch: Batch, link: Link, cause: QuorumqError) -> bool:
         """Handles a stream that a node ended on purpose, after answering all that it had accepted.
         Returns False if the stream ended otherwise."""
-        if isinstance(cause, Unauthenticated):
+        if isinstance(cause, Unauthenticated) and cause.retry_after_ms is not None:
+            self._connection.node(link.endpoint).avoid(2 * cause.retry_after_ms / 1000)
+            self._retry(batch, cause)  # The next attempt goes to another node, if there is one.
+        elif isinstance(cause, Unauthenticated):
             if not cause.retriable:
                 self._check_credentials(self._connection.node(link.endpoint), cause)
             self._wait(batch)
@@ -339,7 +359,8 @@ class Delivery:
         if error.reason == "SEQUENCE_GAP" and _gap_will_close(batch, error):
             self._wait(batch)
             return
-        batch.in_doubt |= not error.outcome_known
+        if not error.outcome_known:
+            batch.note_doubt()
         if error.retriable and (queue.repeatable or not batch.in_doubt):
             self._retry(batch, error)
         elif not batch.in_doubt and (
@@ -508,7 +529,7 @@ class Delivery:
             # harmless, for sequences say what they are.
             for batch in queue.outstanding:
                 if batch.state is BatchState.SENT:
-                    batch.in_doubt = True
+                    batch.note_doubt()
                     self._wait(batch)
             queue.link = None
         else:

@@ -20,6 +20,7 @@ TOPIC_NOT_FOUND False True
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 
 import grpc
@@ -320,6 +321,12 @@ class RecordTooLarge(InvalidRequest):
     reason = "RECORD_TOO_LARGE"
 
 
+class RequestTooLarge(InvalidRequest):
+    """A request exceeds the body limit of a proxy in front of the node."""
+
+    reason = "REQUEST_TOO_LARGE"
+
+
 class FeatureNotEnabled(_KnownError):
     """This cluster or topic does not support `feature`."""
 
@@ -434,20 +441,24 @@ BY_REASON: dict[str, type[QuorumqError]] = {
     "PERMISSION_DENIED": PermissionDenied,
 }
 
-# A status without a reason: from the gRPC library itself, a proxy, or a server that is no node.
+# The status of a unary call without a reason: from the gRPC library itself, a proxy, or a server
+# that is no node. Any other code means a lost connection.
 _BY_CODE: dict[grpc.StatusCode, type[QuorumqError]] = {
-    grpc.StatusCode.UNAVAILABLE: ConnectionLost,
-    grpc.StatusCode.CANCELLED: ConnectionLost,
     grpc.StatusCode.DEADLINE_EXCEEDED: RequestTimeout,
     grpc.StatusCode.INVALID_ARGUMENT: InvalidRequest,
     grpc.StatusCode.NOT_FOUND: NotFound,
     grpc.StatusCode.ALREADY_EXISTS: AlreadyExists,
     grpc.StatusCode.FAILED_PRECONDITION: FailedPrecondition,
     grpc.StatusCode.UNIMPLEMENTED: FeatureNotEnabled,
-    grpc.StatusCode.INTERNAL: InternalError,
     grpc.StatusCode.UNAUTHENTICATED: Unauthenticated,
     grpc.StatusCode.PERMISSION_DENIED: PermissionDenied,
 }
+
+# A proxy such as nginx limits the body of a request, which for gRPC is a whole stream. It cuts a
+# stream that exceeds the limit with the status 413, or with a reset once the node has replied.
+# gRPC reports both only as text.
+_HTTP_413 = re.compile(r"http.*status\D*413\b", re.IGNORECASE)
+_CUT = re.compile("RST_STREAM|END_STREAM")  # gRPC can report a page's end instead of its status.
 
 
 # Why a node will not have records now that another one, or a later moment, may take.
@@ -487,10 +498,37 @@ def from_message(error: pb.Error) -> QuorumqError:
     return made
 
 
-def from_status(code: grpc.StatusCode, details: str, trailers: Metadata) -> QuorumqError:
-    """The exception of a failed call: from the Error in its status details, else from the
-    quorumq-* trailers, else from the code alone: then nothing is retriable, and the outcome is
-    known only where the code leaves no doubt."""
+def from_status(
+    code: grpc.StatusCode, details: str, trailers: Metadata, *, is_stream: bool = False
+) -> QuorumqError:
+    """The exception of a failed call: the node's error, else one for the code alone. Only a node
+    can refuse a stream, because nobody else knows what the stream has done so far."""
+    if (error := reported_error(details, trailers)) is not None:
+        return error
+    if not is_stream and (too_large := too_large_for_proxy(details)) is not None:
+        return too_large
+    kind = ConnectionLost if is_stream else _BY_CODE.get(code, ConnectionLost)
+    return kind(details or code.name)
+
+
+def too_large_for_proxy(details: str) -> RequestTooLarge | None:
+    """Returns an error if the details of a status tell of a proxy's status 413."""
+    if not _HTTP_413.search(details):
+        return None
+    return RequestTooLarge(
+        "a proxy rejects the request as too large (HTTP 413). Raise its limit, such as nginx's"
+        " client_max_body_size"
+    )
+
+
+def is_cut(error: QuorumqError) -> bool:
+    """Returns whether a proxy's body limit may be what ended a stream."""
+    is_lost = isinstance(error, ConnectionLost)
+    return is_lost and any(sign.search(error.message) for sign in (_HTTP_413, _CUT))
+
+
+def reported_error(details: str, trailers: Metadata) -> QuorumqError | None:
+    """Returns the Error in a status's details, else that in the quorumq-* trailers, if any."""
     values = {name: value for name, value in trailers}
     packed = values.get("grpc-status-details-bin")
     if isinstance(packed, bytes) and (error := _packed_error(packed)) is not None:
@@ -508,9 +546,7 @@ def from_status(code: grpc.StatusCode, details: str, trailers: Metadata) -> Quor
             outcome_known=values.get("quorumq-outcome") == "known",
             retry_after_ms=int(after) if isinstance(after, str) and after.isdecimal() else None,
         )
-    kind = _BY_CODE.get(code, QuorumqError)
-    given = None if kind is not QuorumqError else code.name
-    return kind(details or code.name, reason=given)
+    return None
 
 
 def _packed_error(packed: bytes) -> pb.Error | None:

@@ -224,7 +224,7 @@ class Fetcher:
             if is_cut_short and not has_grown:
                 raise ConnectionLost(f"{node.endpoint} ended the stream")
         except CallFailed as failure:
-            error = from_status(failure.code, failure.details, failure.trailers)
+            error = from_status(failure.code, failure.details, failure.trailers, is_stream=True)
             left = self._unfinished(partitions)
             await self._stream_failed(node, _refused_of(partitions, error) or left, error)
         except QuorumqError as error:

@@ -32,7 +32,7 @@ from quorumq.errors import Metadata
 from quorumq.http_proxy import is_loopback, proxy_hint
 from quorumq.methods import GET_METADATA
 from quorumq.tasks import Tasks
-from quorumq.tls_diagnosis import diagnose, tls_failure
+from quorumq.tls_diagnosis import diagnose, tls_failure, wrong_name
 from quorumq.tls_files import ClientTls
 from quorumq.v1.admin_pb2 import GetMetadataRequest
 
@@ -207,7 +207,7 @@ class GrpcChannel:
         except CallFailed as failure:
             if WRONG_CLUSTER_TRAILER in failure.trailers and not self._closed:
                 await self._replace()  # the name may resolve to the right cluster next time
-            if failure.code in (grpc.StatusCode.ABORTED, grpc.StatusCode.UNAUTHENTICATED):
+            if failure.is_refusal:
                 return CallFailed(failure.code, failure.details, failure.trailers)
             return self._no_connection(f": {failure.details}")
         self._verified = bool(response.cluster_id)
@@ -219,6 +219,8 @@ class GrpcChannel:
         if failure.code == grpc.StatusCode.UNAVAILABLE or WRONG_CLUSTER_TRAILER in failure.trailers:
             self._verified = False
         is_rejected = failure.code == grpc.StatusCode.UNAUTHENTICATED
+        if is_rejected and "does not match SSL server name" in failure.details:  # gRPC's own check
+            return tls_failure(wrong_name(self._endpoint, self._security))
         if is_rejected and self._security.has_new_certificate(self._material):
             self._has_old_certificate, self._verified = True, False
         return self._security.explain(failure, sent, was_accepted=was_accepted)
@@ -226,7 +228,7 @@ class GrpcChannel:
     def _present(self) -> Presented:
         if self._exposure:
             raise tls_failure(self._exposure)
-        return self._security.present(self._material)
+        return self._security.present(self._material, self._endpoint)
 
     def _no_connection(self, cause: str = "") -> CallFailed:
         if self._tls_problem:

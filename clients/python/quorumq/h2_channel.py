@@ -115,7 +115,7 @@ class Http2Channel:
                 if self._pin.cluster_id:
                     await self._verify(connection)
         except CallFailed as failure:
-            if failure.code in (StatusCode.ABORTED, StatusCode.UNAUTHENTICATED):
+            if failure.is_refusal:
                 connection.failure = failure  # keeps the reason, such as WRONG_CLUSTER
             connection.fail(failure.details)
         # At exit, resolving a name raises RuntimeError, because that needs a new thread.
@@ -150,7 +150,7 @@ class Http2Channel:
         return call
 
     def _call[Q, R](self, connection: Http2Connection, method: Method[Q, R]) -> Http2Call[Q, R]:
-        sent = self._security.present(self._material)
+        sent = self._security.present(self._material, self._endpoint)
         headers = [
             (":method", "POST"),
             (":scheme", "http" if self._material is None else "https"),

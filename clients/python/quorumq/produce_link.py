@@ -22,7 +22,8 @@ class ProduceLink[Q, R]:
 
     `attach_id(request, id)` returns the request that carries the id (it may change the one given);
     ids are this link's own. `id_of` reads it from an answer. `on_end` is told once, after the
-    outstanding requests were, why the link ended.
+    outstanding requests were, why the link ended. With `is_single`, the link ends after its first
+    answer.
     """
 
     def __init__(
@@ -35,7 +36,9 @@ class ProduceLink[Q, R]:
         on_end: Callable[[QuorumqError], None] = lambda _error: None,
         connect_timeout_s: float = 2.0,
         outstanding_max: int = OUTSTANDING_MAX,
+        is_single: bool = False,
     ) -> None:
+        self.is_single = is_single
         self.endpoint = channel.endpoint
         self._channel = channel
         self._method = method
@@ -124,7 +127,7 @@ class ProduceLink[Q, R]:
         except CallFailed as failure:
             if reading is not None:  # The remaining answers and the node's status come first.
                 await asyncio.wait([reading], timeout=_LAST_ANSWERS_S)
-            self._end(from_status(failure.code, failure.details, failure.trailers))
+            self._end(from_status(failure.code, failure.details, failure.trailers, is_stream=True))
 
     def _next(self) -> Q:
         """Not a local of `_write`: that would keep the last request alive while nothing comes."""
@@ -138,9 +141,12 @@ class ProduceLink[Q, R]:
                     stream.cancel()
                     self._end(ConnectionLost(f"{self.endpoint} answered what was not asked"))
                     return
+                if self.is_single:
+                    self.break_off("its request was answered")
+                    return
             self._end(ConnectionLost(f"{self.endpoint} ended the stream"))
         except CallFailed as failure:
-            self._end(from_status(failure.code, failure.details, failure.trailers))
+            self._end(from_status(failure.code, failure.details, failure.trailers, is_stream=True))
 
     def _answered(self, response: R) -> bool:
         """False if nobody asked for it."""

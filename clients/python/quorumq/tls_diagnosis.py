@@ -68,11 +68,7 @@ def _named_problem(
     endpoint: str, security: ChannelSecurity, material: ClientTls, error: str
 ) -> str:
     if _WRONG_NAME.search(error):
-        return (
-            f"the certificate of {endpoint} is not valid for the host name"
-            f" {security.server_name(endpoint)!r}. Connect by a name that it lists, or set"
-            f" {label('server_name')} to one"
-        )
+        return wrong_name(endpoint, security)
     if found := _UNTRUSTED.search(error):
         detail = (found[1] or "verification failed").strip()
         if "expired" in detail or "not yet valid" in detail:
@@ -134,6 +130,15 @@ async def _answers(endpoint: str, context: ssl.SSLContext | None, name: str) -> 
     # At exit, resolving a name raises RuntimeError, because that needs a new thread.
     except OSError, EOFError, RuntimeError, OverflowError, ValueError:
         return False
+
+
+def wrong_name(endpoint: str, security: ChannelSecurity) -> str:
+    """Returns the remedy for a certificate that lacks the expected name."""
+    return (
+        f"the certificate of {endpoint} is not valid for the host name"
+        f" {security.server_name(endpoint)!r}. Connect by a name that it lists, or set"
+        f" {label('server_name')} to one"
+    )
 
 
 def _tls_required(endpoint: str) -> str:

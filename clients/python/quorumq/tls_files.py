@@ -10,6 +10,7 @@ from typing import NoReturn
 
 from quorumq.secret_files import read_text
 from quorumq.security_options import ConnectOptions
+from quorumq.trusted_cas import system_cas, without_expired
 
 _VALIDITY_ERRORS = {9: "is not valid yet", 10: "has expired"}  # OpenSSL's X509_V_ERR_CERT_*
 
@@ -18,7 +19,7 @@ _VALIDITY_ERRORS = {9: "is not valid yet", 10: "has expired"}  # OpenSSL's X509_
 class ClientTls:
     """Holds one version of the files, as PEM for gRPC and as a context for the ssl module."""
 
-    ca: bytes | None = field(repr=False)  # None leaves the choice of CAs to the TLS library.
+    ca: bytes = field(repr=False)
     certificate: bytes | None = field(repr=False)
     key: bytes | None = field(repr=False)
     context: ssl.SSLContext = field(compare=False)
@@ -30,28 +31,26 @@ class TlsLoader:
     def __init__(self, options: ConnectOptions) -> None:
         self._options = options
         self._last: ClientTls | None = None
+        self._last_ca = b""  # with its expired CAs
 
     def load(self) -> ClientTls:
         """Raises ValueError with the name of the file that cannot be used."""
         options, last = self._options, self._last
-        # gRPC would otherwise use a bundle of its own instead of the system's.
-        ca_file = options.ca_file or ssl.get_default_verify_paths().cafile
-        paths = {"ca_file": ca_file, "cert_file": options.cert_file, "key_file": options.key_file}
-        ca, certificate, key = (
+        ca_text = read_text("ca_file", options.ca_file) if options.ca_file else system_cas()
+        ca = ca_text.encode("ascii", "ignore")
+        certificate, key = (
             None if path is None else read_text(name, path).encode("ascii", "ignore")
-            for name, path in paths.items()
+            for name, path in (("cert_file", options.cert_file), ("key_file", options.key_file))
         )
-        if last is not None and (ca, certificate, key) == (last.ca, last.certificate, last.key):
+        if last and (ca, certificate, key) == (self._last_ca, last.certificate, last.key):
             return last
         context = client_context()
-        if ca is None:
-            context.load_default_certs()
-        else:
-            _trust(context, ca, f"ca_file {ca_file}")
+        _trust(context, ca, f"ca_file {options.ca_file}" if options.ca_file else "the trust store")
         if certificate is not None:
             _trust(client_context(), certificate, f"cert_file {options.cert_file}")
             _load_certificate(context, options)
-        self._last = ClientTls(ca, certificate, key, context)
+        self._last = ClientTls(without_expired(ca, context), certificate, key, context)
+        self._last_ca = ca
         return self._last
 
 
@@ -60,6 +59,7 @@ def client_context(*, verify: bool = True) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.set_alpn_protocols(["h2"])
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # As in gRPC, an anchor need be no root.
     if not verify:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE

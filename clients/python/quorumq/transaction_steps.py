@@ -11,7 +11,7 @@ from quorumq.errors import RecordTooLarge
 from quorumq.v1 import records_pb2
 from quorumq.v1.transactions_pb2 import TransactRequest
 
-STEP_BYTES = 1 << 20
+STEP_BYTES = 900_000  # This leaves room below nginx's default limit of 1 MiB for the framing.
 STEP_ITEMS_MAX = 10_000  # Nodes accept twice as many, but only this many records in one batch.
 _PUBLISHED_TOGETHER_MAX = 1_000
 _RECORD_BYTES_MAX = 16 << 20  # No topic accepts more.

@@ -25,7 +25,8 @@ const CLASSES: [typeof QuorumqError, RegExp][] = [
   [errors.AlreadyExistsError, /^ALREADY_EXISTS$/],
   [errors.NotFoundError, /NOT_FOUND$/],
   [errors.OffsetOutOfRangeError, /^OFFSET_OUT_OF_RANGE$/],
-  [errors.InvalidRequestError, /^((RECORD|BATCH)_TOO_LARGE|(MALFORMED|EMPTY)_BATCH|BAD_(NAME|CONFIG|REQUEST))$/],
+  [errors.InvalidRequestError, /^((RECORD|BATCH|REQUEST)_TOO_LARGE|(MALFORMED|EMPTY)_BATCH)$/],
+  [errors.InvalidRequestError, /^BAD_(NAME|CONFIG|REQUEST)$/],
   [errors.FeatureNotEnabledError, /^FEATURE_NOT_ENABLED$/],
   [errors.UnauthenticatedError, /^UNAUTHENTICATED$/],
   [errors.PermissionDeniedError, /^PERMISSION_DENIED$/],
@@ -53,13 +54,9 @@ const PASSING_REASONS = [
   "BATCH_TOO_LARGE",
 ];
 
-/** Describes statuses that carry no reason because they come from gRPC or a proxy. */
+/** Describes the status of a unary call that comes from gRPC or a proxy. Any other code means a lost connection. */
 const BARE_STATUSES: Partial<Record<Code, ErrorDetails>> = {
-  [Code.UNAVAILABLE]: { reason: "CONNECTION_LOST", outcomeKnown: false },
-  [Code.CANCELLED]: { reason: "CONNECTION_LOST", outcomeKnown: false },
   [Code.DEADLINE_EXCEEDED]: { reason: "TIMEOUT", outcomeKnown: false },
-  [Code.INTERNAL]: { reason: "INTERNAL", outcomeKnown: false },
-  [Code.ABORTED]: { reason: "ABORTED", retriable: true },
   [Code.INVALID_ARGUMENT]: { reason: "BAD_REQUEST" },
   [Code.NOT_FOUND]: { reason: "NOT_FOUND" },
   [Code.ALREADY_EXISTS]: { reason: "ALREADY_EXISTS" },
@@ -68,6 +65,15 @@ const BARE_STATUSES: Partial<Record<Code, ErrorDetails>> = {
   [Code.UNAUTHENTICATED]: { reason: "UNAUTHENTICATED" },
   [Code.PERMISSION_DENIED]: { reason: "PERMISSION_DENIED" },
 };
+
+/**
+ * A proxy such as nginx limits the body of a request, which for gRPC is a whole stream. It cuts a stream that exceeds
+ * the limit with the status 413, or with a reset once the node has replied. gRPC reports both only as text.
+ */
+const HTTP_413 = /http.*status\D*413\b/i;
+const RESET = /RST_STREAM(?!.*client error)|Stream closed with error code NGHTTP2_INTERNAL_ERROR/;
+
+const notFromNodes = new WeakSet<QuorumqError>();
 
 /** Returns an error of the class that belongs to `reason`. By default it is permanent and its outcome is known. */
 export function failure(reason: string, message: string, details: Partial<ErrorDetails> = {}): QuorumqError {
@@ -138,16 +144,41 @@ function reasonName(reason: number): string {
   return ReasonSchema.values.find((value) => value.number === reason)?.localName ?? `REASON_${reason}`;
 }
 
+/** Returns an error if the details of a status tell of a proxy's status 413. */
+export function tooLargeForProxy(details: string): QuorumqError | undefined {
+  if (!HTTP_413.test(details)) return undefined;
+  const remedy = "Raise its limit, such as nginx's client_max_body_size";
+  return failure("REQUEST_TOO_LARGE", `a proxy rejects the request as too large (HTTP 413). ${remedy}`);
+}
+
+/** Returns whether a proxy's body limit may be what ended a stream. */
+export function isCut({ reason, message }: QuorumqError): boolean {
+  return reason === "CONNECTION_LOST" && (HTTP_413.test(message) || RESET.test(message));
+}
+
+/** Returns whether `fromStatus` had only a code from gRPC or a proxy to go by. */
+export function isBare(error: QuorumqError): boolean {
+  return notFromNodes.has(error);
+}
+
+/** Only a node can refuse a stream, because nobody else knows what the stream has done so far. */
+function fromCode(code: Code, message: string, isStream: boolean): QuorumqError {
+  if (isStream) return connectionLost(message);
+  const bare = BARE_STATUSES[code];
+  return tooLargeForProxy(message) ?? (bare ? failure(bare.reason, message, bare) : connectionLost(message));
+}
+
 /** Converts a failed call, using its status details, or else its trailers, or else its code. */
-export function fromStatus({ code, details, metadata }: StatusObject): QuorumqError {
+export function fromStatus({ code, details, metadata }: StatusObject, isStream: boolean): QuorumqError {
   const [packed] = metadata.get("grpc-status-details-bin");
   const error = packed instanceof Buffer ? unpackError(packed) : undefined;
   if (error) return fromMessage(error);
   const trailer = (name: string) => metadata.get(`quorumq-${name}`)[0]?.toString();
   const reason = trailer("reason");
   if (!reason) {
-    const bare = BARE_STATUSES[code] ?? { reason: Code[code], outcomeKnown: false };
-    return failure(bare.reason, details || Code[code], bare);
+    const bare = fromCode(code, details || Code[code], isStream);
+    notFromNodes.add(bare);
+    return bare;
   }
   const retryAfter = trailer("retry-after-ms") ?? "";
   return failure(reason.replace(/^REASON_(?!\d)/, ""), details, {

@@ -7,6 +7,7 @@ import { inspect } from "node:util";
 import { consumerSettings } from "../src/consumer/settings.js";
 import { failure } from "../src/failures.js";
 import { producerSettings } from "../src/producer/settings.js";
+import { CredentialWait } from "../src/transport/credential-wait.js";
 import { Credentials } from "../src/transport/credentials.js";
 import { isLoopback, resolveSecurity, resolveServers } from "../src/transport/settings.js";
 
@@ -67,6 +68,14 @@ test("a token function that always changes gets a limited number of retries", ()
   let count = 0;
   const credentials = new Credentials({ token: () => `token-${count++}` }, console);
   const reject = () =>
-    credentials.rejected(failure("UNAUTHENTICATED", "no"), credentials.header(), undefined).retriable;
+    credentials.rejected("node:1", failure("UNAUTHENTICATED", "no"), credentials.header(), undefined).retriable;
   assert.deepEqual([reject(), reject(), reject()], [true, true, false]);
+});
+
+test("a client waits ten minutes for its credentials, but not at its first connection", () => {
+  const wait = new CredentialWait("file", { warn: () => undefined });
+  const waitsAt = (ms: number) => wait.rejected("node:1", "old", failure("UNAUTHENTICATED", "no"), ms).retriable;
+  assert.equal(waitsAt(0), false);
+  wait.accepted();
+  assert.deepEqual([0, 599_000, 600_000].map(waitsAt), [true, true, false]);
 });

@@ -106,7 +106,7 @@ def test_a_reason_newer_than_the_library_keeps_its_number_and_policy() -> None:
         (grpc.StatusCode.CANCELLED, errors.ConnectionLost),
         (grpc.StatusCode.DEADLINE_EXCEEDED, errors.RequestTimeout),
         (grpc.StatusCode.UNIMPLEMENTED, errors.FeatureNotEnabled),
-        (grpc.StatusCode.UNKNOWN, QuorumqError),
+        (grpc.StatusCode.UNKNOWN, errors.ConnectionLost),
         (grpc.StatusCode.PERMISSION_DENIED, errors.PermissionDenied),
         (grpc.StatusCode.UNAUTHENTICATED, errors.Unauthenticated),
     ],

@@ -25,12 +25,14 @@ CERTIFICATE: Options = {"cert_file": "c", "key_file": "k"}
 
 
 def header(security: ChannelSecurity) -> str:
-    return dict(security.present(None).metadata)["authorization"]
+    return dict(security.present(None, "node:1").metadata)["authorization"]
 
 
 def rejection(security: ChannelSecurity) -> QuorumqError:
-    failure = CallFailed(StatusCode.UNAUTHENTICATED, "revoked")
-    failure = security.explain(failure, security.present(None), was_accepted=False)
+    failure = CallFailed(
+        StatusCode.UNAUTHENTICATED, "revoked", [("quorumq-reason", "UNAUTHENTICATED")]
+    )
+    failure = security.explain(failure, security.present(None, "node:1"), was_accepted=False)
     return from_status(failure.code, failure.details, failure.trailers)
 
 
@@ -96,7 +98,7 @@ def test_bad_options_are_named_without_their_secrets(options: Options, message: 
 
 def test_reprs_hide_secrets() -> None:
     security = ChannelSecurity(ConnectOptions(token="hunter2"))
-    shown = [security.options, security.present(None), ConnectOptions(password="hunter2")]
+    shown = [security.options, security.present(None, ""), ConnectOptions(password="hunter2")]
     assert "hunter2" not in repr(shown)
 
 
@@ -124,6 +126,24 @@ def test_a_secret_file_in_another_encoding_is_refused(tmp_path: Path, data: byte
     with pytest.raises(ValueError, match="password is not UTF-8 text; save it as UTF-8") as caught:
         ChannelSecurity(ConnectOptions(user="u", password_file=path))
     assert not isinstance(caught.value.__context__, UnicodeError)
+
+
+def test_a_client_waits_ten_minutes_for_its_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (path := tmp_path / "token").write_text("old")
+    security, now = ChannelSecurity(ConnectOptions(token_file=path)), 0.0
+    monkeypatch.setattr("quorumq.credential_wait.monotonic", lambda: now)
+    assert not rejection(security).retriable  # the first connection
+    for _ in range(2):
+        security.accepted()
+        for _ in range(120):
+            assert rejection(security).retry_after_ms == 1000
+            now += 4
+            with pytest.raises(CallFailed, match="revoked"):
+                header(security)
+            now += 1
+        assert not rejection(security).retriable
 
 
 def test_a_pipe_is_read_once() -> None:

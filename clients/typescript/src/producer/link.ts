@@ -13,6 +13,8 @@ export class ProduceLink<Request> {
 
   constructor(
     readonly node: Node,
+    /** Whether it carries one request, and ends with the response. `onEnd` is then not called. */
+    readonly isSingle: boolean,
     onResponse: (request: Request, response: ProduceResponse) => void,
     onEnd: (unanswered: Request[], error: QuorumqError) => void,
   ) {
@@ -23,9 +25,11 @@ export class ProduceLink<Request> {
         const request = produced && this.#pending.get(produced.requestId);
         if (!request) return;
         this.#pending.delete(produced.requestId);
+        if (isSingle) this.cancel("its request was answered");
         onResponse(request, produced);
       },
       onEnd: (error = connectionLost(`${node.endpoint} ended the stream`)) => {
+        if (isSingle && this.#pending.size === 0) return;
         // A node that ends a stream on purpose has stored nothing that it left unanswered. But grpc-js discards the
         // responses that arrive together with a failure, so that holds only for a stream that was refused outright.
         const outcomeKnown = error.outcomeKnown && !this.#stream.hasResponse;

@@ -1,5 +1,5 @@
 import { ClosedError, NotFoundError, ProducerFailedError, type QuorumqError } from "../errors.js";
-import { amend, failure, fromMessage, isTransient } from "../failures.js";
+import { amend, failure, fromMessage, isCut, isTransient } from "../failures.js";
 import { type Error as ErrorMessage, Reason } from "../gen/quorumq/v1/errors_pb.js";
 import type { ProduceResponse } from "../gen/quorumq/v1/messaging_pb.js";
 import { now } from "../waiting.js";
@@ -73,6 +73,11 @@ export class PartitionQueue {
     return next !== undefined && (next.sequence !== undefined || !isTooFarAhead);
   }
 
+  /** Whether the batch to send next has been cut off before. */
+  get nextWasCut(): boolean {
+    return !!this.batches[this.inFlight]?.cuts;
+  }
+
   seal(): void {
     if (!this.open) return;
     this.open.trim();
@@ -125,10 +130,22 @@ export class PartitionQueue {
   failed(batch: Batch, error: QuorumqError): QuorumqError | undefined {
     this.#rewind(batch);
     batch.inDoubt ||= !error.outcomeKnown;
+    if (isCut(error)) batch.cuts++;
+    else batch.mayHavePassed ||= !error.outcomeKnown;
     this.lastError = error;
     if (isTransient(error)) return error;
     batch.rejection = error;
     return undefined;
+  }
+
+  /**
+   * Rejects a batch that exceeds a proxy's body limit by itself. If it is the oldest, the streams that were cut ended
+   * within or before it, so they stored neither it nor those behind it.
+   */
+  neverPasses(batch: Batch, error: QuorumqError): void {
+    batch.rejection = error;
+    if (batch !== this.batches[0] || batch.mayHavePassed) return;
+    for (const unstored of this.batches) unstored.inDoubt &&= unstored.mayHavePassed;
   }
 
   /**
@@ -204,6 +221,7 @@ export class PartitionQueue {
     if (this.identity) for (const later of this.batches.slice(this.batches.indexOf(batch))) later.inDoubt = false;
     for (const [index, result] of results.entries()) if (!result.error) batch.pin(index);
     batch.inDoubt = results.some((result) => !result.error);
+    batch.mayHavePassed ||= batch.inDoubt;
     batch.isStale = true;
     return (this.lastError = fromMessage(error));
   }
@@ -225,7 +243,7 @@ export class PartitionQueue {
 
   /** Fails a rejected batch, or returns its pieces if it is too large. */
   #replace(batch: Batch, error: QuorumqError, { batchBytesMax, recordBytesMax }: Limits): Batch[] {
-    if (batch.count === 1 || !error.reason.endsWith("_TOO_LARGE")) {
+    if (batch.count === 1 || batch.isSettled || !error.reason.endsWith("_TOO_LARGE")) {
       this.firstLoss ??= error;
       batch.finish(amend(error, { outcomeKnown: !batch.inDoubt }));
       return [];

@@ -1,5 +1,5 @@
 import type { QuorumqError } from "../errors.js";
-import { amend, expected, failure, isTransient } from "../failures.js";
+import { amend, expected, failure, isTransient, tooLargeForProxy } from "../failures.js";
 import type { ProduceResponse } from "../gen/quorumq/v1/messaging_pb.js";
 import { nestedField, varintFields } from "../records/outgoing.js";
 import type { Cluster } from "../transport/cluster.js";
@@ -20,6 +20,8 @@ const OPEN_MS_MAX = 1000;
 const STALLED_MS = 1000;
 /** This exceeds the 10 s for which a node holds a request while there is no leader. */
 const UNANSWERED_MS_MAX = 15_000;
+/** How often a batch is cut off before a proxy's status 413 counts as a verdict on it. */
+const CUTS_MAX = 3;
 
 /** How the batches of a queue are being sent. All its attempts use one link, so that they cannot overtake. */
 interface Flow {
@@ -100,7 +102,10 @@ export class Sender {
     clearInterval(this.#ticker);
     clearTimeout(this.#alarm);
     for (const link of this.#links.values()) link.cancel("the producer has stopped");
-    for (const queue of this.#flows.keys()) queue.abort(cause);
+    for (const { queue, link } of this.#flows.values()) {
+      if (link?.isSingle) link.cancel("the producer has stopped");
+      queue.abort(cause);
+    }
     this.#flows.clear();
   }
 
@@ -181,19 +186,28 @@ export class Sender {
     this.wake();
   }
 
-  /** Returns the link for the next batch, or nothing if the queue has to wait for responses or a connection. */
+  /**
+   * Returns the link for the next batch, or nothing if the queue has to wait for responses or a connection. A batch that
+   * was cut off gets a link of its own, so that a proxy's body limit applies to it alone.
+   */
   #linkFor(flow: Flow): Link | undefined {
     const leader = this.route.leader(flow.queue.partition);
     const node = this.cluster.pick(leader?.clientEndpoint);
+    const isSingle = flow.queue.nextWasCut;
     if (flow.queue.inFlight > 0) {
       const hasBetterNode = node !== flow.link?.node && node.endpoint === leader?.clientEndpoint;
-      return hasBetterNode ? undefined : flow.link;
+      return hasBetterNode || isSingle || flow.link?.isSingle ? undefined : flow.link;
     }
     if (!node.isUsable) this.#wakeAt(node.retryAt);
     else if (!node.isReady) void this.#connect(node);
     if (!node.isUsable || !node.isReady) return undefined;
     flow.leaderEpoch = leader?.leaderEpoch ?? 0n;
-    return (flow.link = this.#links.get(node) ?? this.#openLink(node));
+    const open = isSingle ? undefined : this.#links.get(node);
+    const rejection = open ? undefined : this.cluster.credentials.withhold(node.endpoint);
+    if (!rejection) return (flow.link = open ?? this.#openLink(node, isSingle));
+    flow.queue.lastError = rejection;
+    this.#backOff(flow, rejection);
+    return undefined;
   }
 
   async #connect(node: Node): Promise<void> {
@@ -216,13 +230,14 @@ export class Sender {
     this.wake();
   }
 
-  #openLink(node: Node): Link {
+  #openLink(node: Node, isSingle: boolean): Link {
     const link: Link = new ProduceLink(
       node,
+      isSingle,
       ([flow, batch], response) => this.#answered(flow, batch, response),
-      (unanswered, error) => this.#linkEnded(node, unanswered, error),
+      (unanswered, error) => this.#linkEnded(link, unanswered, error),
     );
-    this.#links.set(node, link);
+    if (!isSingle) this.#links.set(node, link);
     return link;
   }
 
@@ -242,8 +257,8 @@ export class Sender {
     this.wake();
   }
 
-  #linkEnded(node: Node, unanswered: [Flow, Batch][], error: QuorumqError): void {
-    this.#links.delete(node);
+  #linkEnded({ node, isSingle }: Link, unanswered: [Flow, Batch][], error: QuorumqError): void {
+    if (!isSingle) this.#links.delete(node);
     if (this.#isStopped) return;
     if (error.reason === "UNAUTHENTICATED" && unanswered.length > 0) void this.#checkCredentials(node, error);
     // Only a stream that a node refuses outright is a verdict on the batches. Otherwise a new stream decides.
@@ -251,6 +266,8 @@ export class Sender {
     const isNodeFault = node.failed(error);
     for (const [flow, batch] of unanswered) {
       if (flow.queue.failed(batch, amend(error, { retriable })) && !isNodeFault) this.#backOff(flow, error);
+      const verdict = isSingle && batch.cuts >= CUTS_MAX && tooLargeForProxy(error.message);
+      if (verdict) flow.queue.neverPasses(batch, verdict);
     }
     if (isNodeFault && unanswered.length > 0) this.cluster.refresh(this.route);
     this.wake();

@@ -8,7 +8,8 @@ import {
   TransactRequestSchema,
 } from "../gen/quorumq/v1/transactions_pb.js";
 
-const STEP_BYTES = 1024 * 1024;
+/** This leaves room below nginx's default limit of 1 MiB for what is not counted. */
+const STEP_BYTES = 900_000;
 /** This leaves room for the positions among the 20,000 items that a step may have. */
 const STEP_ITEMS = 10_000;
 const PUBLISH_RECORDS_MAX = 1000;
@@ -36,6 +37,11 @@ export class StepBuffer {
 
   get isFull(): boolean {
     return this.#bytes >= STEP_BYTES || this.#items >= STEP_ITEMS;
+  }
+
+  /** A record of any size can have a step of its own. */
+  hasRoom({ key, value }: RecordMessage): boolean {
+    return this.isEmpty || this.#bytes + (key?.length ?? 0) + (value?.length ?? 0) <= STEP_BYTES;
   }
 
   addRecord(topic: string, partition: number | undefined, record: RecordMessage): void {

@@ -2,6 +2,7 @@ import { create } from "@bufbuild/protobuf";
 import { type Action, type ConsumedRecord, heldBehind, RELEASE, retryAction } from "../consumer/record.js";
 import { QuorumqError, TransactionAbortedError } from "../errors.js";
 import { abortedBy, failure, isTransient, messageOf } from "../failures.js";
+import type { Record as RecordMessage } from "../gen/quorumq/v1/records_pb.js";
 import {
   TransactionEnd,
   TransactionService,
@@ -81,14 +82,14 @@ export class Transaction implements AsyncDisposable {
 
   /**
    * Adds a copy of a record for a topic. The record cannot have a `dedupId`. Invalid arguments throw at once. The result
-   * waits only when 1 MiB is buffered, until that is stored; if it is ignored, the commit reports its failure.
+   * waits only when 900 KB are buffered, until that is stored; if it is ignored, the commit reports its failure.
    */
   send(topic: string, record: OutgoingRecord): Promise<void> {
     return this.#add(text("topic", topic, 0, Infinity), record, (marked) => {
       const message = withoutDedupId(toMessage(marked, this.#plugins.codec));
       const partition = marked.partition === undefined ? undefined : integer("partition", marked.partition, 0, 2 ** 31);
       this.#checkOpen();
-      this.#buffer.addRecord(topic, partition, message);
+      this.#bufferWithRoom(message).addRecord(topic, partition, message);
     });
   }
 
@@ -97,7 +98,7 @@ export class Transaction implements AsyncDisposable {
     return this.#add(text("exchange", exchange, 0, 255) || (record.subject ?? ""), record, (marked) => {
       const message = withoutDedupId(toRoutedMessage(marked, this.#plugins.codec));
       this.#checkOpen();
-      this.#buffer.addPublish(this.#settings.namespace, exchange, message);
+      this.#bufferWithRoom(message).addPublish(this.#settings.namespace, exchange, message);
     });
   }
 
@@ -207,6 +208,7 @@ export class Transaction implements AsyncDisposable {
   /** Calls `buffer` with the record, to which tracing may add headers, and flushes if that fills the buffer. */
   #add(destination: string, record: OutgoingRecord, buffer: (marked: OutgoingRecord) => void): Promise<void> {
     const span = this.#plugins.telemetry?.startSend(destination, record);
+    const before = this.#buffer;
     try {
       buffer(span?.record ?? record);
     } catch (error) {
@@ -214,7 +216,14 @@ export class Transaction implements AsyncDisposable {
       throw error;
     }
     if (span) this.#spans.push(span);
-    return this.#buffer.isFull ? this.#flush() : Promise.resolve();
+    if (this.#buffer.isFull) return this.#flush();
+    return this.#buffer === before ? Promise.resolve() : this.#enqueue(() => Promise.resolve());
+  }
+
+  /** Returns the buffer, after starting to flush it if the record does not fit. */
+  #bufferWithRoom(record: RecordMessage): StepBuffer {
+    if (!this.#buffer.hasRoom(record)) void this.#flush();
+    return this.#buffer;
   }
 
   /** Sends work that does not end the transaction. A failure ends it. */

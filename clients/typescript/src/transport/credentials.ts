@@ -1,10 +1,12 @@
-import { X509Certificate } from "node:crypto";
-import { readFileSync, statSync } from "node:fs";
-import { createSecureContext, type SecureContext } from "node:tls";
+import { hash, X509Certificate } from "node:crypto";
+import { globSync, readFileSync, statSync } from "node:fs";
+import { delimiter, join } from "node:path";
+import { createSecureContext, getCACertificates, type SecureContext } from "node:tls";
 import type { QuorumqError } from "../errors.js";
 import { amend, messageOf } from "../failures.js";
 import type { Logger } from "../options.js";
 import { now } from "../waiting.js";
+import { CredentialWait } from "./credential-wait.js";
 import { isLoopback, label, type SecurityOptions } from "./settings.js";
 
 const FILE_MAX_AGE_MS = 1000;
@@ -15,6 +17,8 @@ const RENEWALS_MAX = 2;
 export interface Certificates {
   context: SecureContext;
   clientCertificate: string | undefined;
+  /** A hash of the files from which it was loaded. */
+  digest: string;
 }
 
 /** Caches a value that can be loaded again, and keeps the last good one if that fails. */
@@ -24,7 +28,7 @@ class Reloading<T> {
   #problem = "";
 
   constructor(
-    private readonly load: () => T,
+    private readonly load: (previous?: T) => T,
     private readonly logger: Logger,
   ) {
     this.#value = load();
@@ -34,7 +38,7 @@ class Reloading<T> {
     if (now() - this.#loadedAt < maxAgeMs) return this.#value;
     this.#loadedAt = now();
     try {
-      this.#value = this.load();
+      this.#value = this.load(this.#value);
       this.#problem = "";
     } catch (error) {
       const problem = messageOf(error);
@@ -52,6 +56,7 @@ export class Credentials {
   readonly #headerMaxAgeMs: number;
   readonly #header: Reloading<string> | undefined;
   readonly #certificates: Reloading<Certificates> | undefined;
+  readonly #wait: CredentialWait;
   #renewals = 0;
 
   /** Throws a TypeError if a file or token is unusable. */
@@ -59,8 +64,10 @@ export class Credentials {
     this.serverName = options.serverName;
     this.#allowsPlaintext = options.tls === false;
     this.#headerMaxAgeMs = typeof options.token === "function" ? 0 : FILE_MAX_AGE_MS;
-    if (options.tls) this.#certificates = new Reloading(() => loadCertificates(options), logger);
+    if (options.tls)
+      this.#certificates = new Reloading<Certificates>((previous) => loadCertificates(options, previous), logger);
     if (options.token ?? options.tokenFile ?? options.user) this.#header = new Reloading(headerLoader(options), logger);
+    this.#wait = new CredentialWait(sourceOf(options), logger);
   }
 
   /** Returns the value of the `authorization` header, if there is one. */
@@ -85,16 +92,55 @@ export class Credentials {
   /** Notes that a node has accepted the credentials. */
   accepted(): void {
     this.#renewals = 0;
+    this.#wait.accepted();
   }
 
-  /** Makes a rejection retriable if the credentials differ by now from those that were presented. */
-  rejected(error: QuorumqError, header: string | undefined, certificate: string | undefined): QuorumqError {
+  /** Returns the last rejection of `endpoint` if it is too early to ask it again. */
+  withhold(endpoint: string): QuorumqError | undefined {
+    return this.#wait.withhold(endpoint, (rejected) => this.#renewals < RENEWALS_MAX && this.header() !== rejected);
+  }
+
+  /** Makes a rejection retriable if the credentials differ by now from those presented, or still may. */
+  rejected(
+    endpoint: string,
+    error: QuorumqError,
+    header: string | undefined,
+    certificate: string | undefined,
+  ): QuorumqError {
     const hasChanged = this.#header
       ? this.#header.get(0) !== header
       : this.certificates()?.clientCertificate !== certificate;
     // A function is limited by count. Files and certificates change only when somebody replaces them.
-    return amend(error, { retriable: hasChanged && (this.#headerMaxAgeMs > 0 || this.#renewals++ < RENEWALS_MAX) });
+    const isRenewed = hasChanged && (this.#headerMaxAgeMs > 0 || this.#renewals++ < RENEWALS_MAX);
+    return isRenewed ? amend(error, { retriable: true }) : this.#wait.rejected(endpoint, header, error);
   }
+}
+
+/** Names what the client rereads, or nothing if its credentials are fixed. */
+function sourceOf({ token, tokenFile, password, passwordFile, certFile }: SecurityOptions): string | undefined {
+  if (typeof token === "function") return "the token function";
+  const path = (token ?? password) ? undefined : (tokenFile ?? passwordFile ?? certFile);
+  return path && statSync(path).isFile() ? path : undefined;
+}
+
+/** Returns the system's CAs in place of those that come with Node.js, plus any that the program has added. */
+function systemCas(): string[] | undefined {
+  const [system, bundled] = [[...getCACertificates("system"), ...listedCas()], new Set(getCACertificates("bundled"))];
+  if (system.length === 0) return undefined;
+  return [...new Set([...system, ...getCACertificates("default").filter((ca) => !bundled.has(ca))])];
+}
+
+/** Node.js takes SSL_CERT_DIR for one directory, whereas OpenSSL allows a list. */
+function listedCas(): string[] {
+  const directories = process.env.SSL_CERT_DIR?.split(delimiter).filter(Boolean) ?? [];
+  if (directories.length < 2) return [];
+  return globSync(directories.map((directory) => join(directory, "*"))).flatMap((path) => {
+    try {
+      return readFileSync(path, "latin1").match(/-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----/g) ?? [];
+    } catch {
+      return []; // It is a directory, or a file that this user may not read.
+    }
+  });
 }
 
 function readText(name: keyof SecurityOptions, path: string): string {
@@ -121,18 +167,22 @@ function readSecret(name: keyof SecurityOptions, path: string): string {
   return secret;
 }
 
-function loadCertificates(options: SecurityOptions): Certificates {
+function loadCertificates(options: SecurityOptions, previous: Certificates | undefined): Certificates {
   const [ca, cert, key] = (["caFile", "certFile", "keyFile"] as const).map((name) => {
     const path = options[name];
     return path && readText(name, path);
   });
+  // Parsing the system's CAs would block the event loop at every connection.
+  const digest = hash("sha256", JSON.stringify([ca, cert, key]));
+  if (previous?.digest === digest) return previous;
   try {
     // createSecureContext silently accepts a CA file that contains no certificate.
     if (ca) new X509Certificate(ca);
-    return { context: createSecureContext({ ca, cert, key }), clientCertificate: cert };
+    const context = createSecureContext({ ca: ca ?? systemCas(), cert, key, allowPartialTrustChain: true });
+    return { context, clientCertificate: cert, digest };
   } catch (error) {
-    const files = [options.caFile, options.certFile, options.keyFile].filter(Boolean).join(", ");
-    throw new TypeError(`cannot use the certificate files ${files}: ${messageOf(error)}`, { cause: error });
+    const paths = [options.caFile, options.certFile, options.keyFile].filter(Boolean).join(", ");
+    throw new TypeError(`cannot use the certificate files ${paths}: ${messageOf(error)}`, { cause: error });
   }
 }
 

@@ -54,6 +54,8 @@ export class Feed<T extends DescMessage> {
   #leaderlessMs = 0;
   #patienceMs = PATIENCE_MS_MIN;
   #leaderlessAt = 0;
+  #outageMs = 0;
+  #outageSeenAt = -Infinity;
   #silentAt: number[] = [];
   #failures = 0;
   #failingSince: number | undefined;
@@ -87,7 +89,7 @@ export class Feed<T extends DescMessage> {
   /** Notes whether the node knows a partition's leader. */
   noteStatus({ partition, error }: PartitionStatus): void {
     if (error?.reason === Reason.NO_LEADER) this.#leaderless.add(partition);
-    else this.#leaderless.delete(partition);
+    else if (this.#leaderless.delete(partition)) this.#outageMs = 0;
   }
 
   /** Leaves a node that has announced its shutdown. */
@@ -186,6 +188,7 @@ export class Feed<T extends DescMessage> {
   #tick(): void {
     if (this.stream && this.#node && !this.#isPaused) {
       this.#checkSilence(this.#node);
+      this.#checkOutage();
       this.#checkLeaders(this.#node);
     }
     this.listener.onTick?.();
@@ -201,6 +204,19 @@ export class Feed<T extends DescMessage> {
     this.#leave(connectionLost(`${node.endpoint} was silent for ${this.#silentMs} ms`));
   }
 
+  /** It takes many seconds until a new stream reports the same outage, and that time counts towards it. */
+  #checkOutage(): void {
+    if (this.#leaderless.size < this.route.metadata.partitionCount) return;
+    const unseenMs = now() - this.#outageSeenAt;
+    this.#outageSeenAt = now();
+    this.#outageMs = unseenMs < OUTAGE_REPORTED_AFTER_MS ? this.#outageMs + unseenMs : 0;
+    if (this.#outageMs < OUTAGE_REPORTED_AFTER_MS) return;
+    this.#outageMs = 0;
+    this.listener.onOutage(
+      failure("NO_LEADER", `no partition of ${this.route.name} has a leader`, { retriable: true }),
+    );
+  }
+
   /** A node that knows no leader may be cut off from its peers. If all nodes agree, they are left less and less often. */
   #checkLeaders(node: Node): void {
     if (this.#leaderless.size === 0) {
@@ -213,8 +229,6 @@ export class Feed<T extends DescMessage> {
     if (this.#leaderlessMs < (this.#leaderless.size >= this.leaderlessMin ? this.#patienceMs : PATIENCE_MS_MAX)) return;
     const message = `${node.endpoint} knows no leader of partition ${[...this.#leaderless].join(", ")}`;
     const error = failure("NO_LEADER", message, { retriable: true });
-    const isTotal = this.#leaderless.size === this.route.metadata.partitionCount;
-    if (isTotal && 2 * this.#patienceMs >= OUTAGE_REPORTED_AFTER_MS) this.listener.onOutage(error);
     this.#patienceMs = Math.min(2 * this.#patienceMs, PATIENCE_MS_MAX);
     this.#leave(error);
   }

@@ -2,7 +2,7 @@ import { setImmediate } from "node:timers/promises";
 import type { DescMessage, DescMethodUnary, MessageInitShape, MessageShape } from "@bufbuild/protobuf";
 import { Channel, type ChannelOptions, connectivityState, Metadata } from "@grpc/grpc-js";
 import type { QuorumqError } from "../errors.js";
-import { amend, connectionLost, expected, failure } from "../failures.js";
+import { amend, connectionLost, expected, failure, isBare } from "../failures.js";
 import { AdminService, type GetMetadataResponse } from "../gen/quorumq/v1/admin_pb.js";
 import type { Logger } from "../options.js";
 import { backoffMs, ignore, now, within } from "../waiting.js";
@@ -80,6 +80,8 @@ export class Node {
   /** Makes the node ready. The outcome of a failure is always known, because no request of the caller was sent. */
   async connect(waitMs = CONNECT_WAIT_MS, signal?: AbortSignal): Promise<void> {
     if (this.#closedBy) throw this.#closedBy;
+    const rejection = this.context.credentials.withhold(this.endpoint);
+    if (rejection) throw rejection;
     if (this.isReady) return;
     this.#handshake ??= this.#shakeHands().finally(() => (this.#handshake = undefined));
     if (await within(Math.min(waitMs, CONNECT_WAIT_MS), this.#handshake, signal)) return;
@@ -94,15 +96,18 @@ export class Node {
     const metadata = this.identify(new Metadata(), header);
     const onEnd = (error: QuorumqError | undefined) => {
       connection.streams.delete(stream);
-      if (stream.hasResponse) credentials.accepted();
       if (error?.reason === "WRONG_CLUSTER") this.#reportForeign(error.message);
-      if (error?.reason === "UNAUTHENTICATED") {
-        error = credentials.rejected(error, header, connection.sockets.clientCertificate);
-        if (error.retriable && !header) this.#disconnect(connection, connectionLost("the certificate was replaced"));
+      if (error?.reason === "UNAUTHENTICATED" && !isBare(error)) {
+        error = credentials.rejected(this.endpoint, error, header, connection.sockets.clientCertificate);
+        // While the client waits, its next attempt goes to another node, if there is one.
+        if (error.retryAfterMs) this.avoid(2 * error.retryAfterMs);
+        else if (error.retriable && !header)
+          this.#disconnect(connection, connectionLost("the certificate was replaced"));
       }
       options.onEnd(error);
     };
-    const stream: Stream<T> = new Stream(connection.channel, metadata, { ...options, onEnd });
+    const onAccepted = () => credentials.accepted();
+    const stream: Stream<T> = new Stream(connection.channel, metadata, { ...options, onAccepted, onEnd });
     connection.streams.add(stream);
     return stream;
   }
@@ -217,7 +222,8 @@ export class Node {
       if (this.#closedBy) throw this.#closedBy;
       if (tlsProblem) throw this.#unreachable("TLS_MISMATCH", tlsProblem);
       if (error.reason === "WRONG_CLUSTER") throw this.#unreachable(error.reason, error.message);
-      if (error.outcomeKnown) throw error;
+      // Only at the first connection does a proxy's refusal point to a wrong address or wrong credentials.
+      if (error.outcomeKnown && !(isBare(error) && this.context.clusterId)) throw error;
       throw this.#unreachable("UNREACHABLE", `cannot connect to ${this.endpoint}: ${error.message}`);
     }
     connection.isEstablished = true;

@@ -7,7 +7,7 @@ import type { PluginOptions } from "../plugins.js";
 
 /** The TLS and credential options. Each one defaults to an environment variable. */
 export interface SecurityOptions {
-  /** `true` alone uses TLS with Node's CAs, and `false` allows credentials in plaintext (`QUORUMQ_TLS`). */
+  /** `true` alone uses TLS with the system's CAs, and `false` allows credentials in plaintext (`QUORUMQ_TLS`). */
   tls?: boolean;
   /** A PEM file with the CAs to trust. It implies TLS (`QUORUMQ_CA_FILE`). */
   caFile?: string;

@@ -1,11 +1,17 @@
 import { connect as connectHttp2 } from "node:http2";
 import { isIP, type Socket } from "node:net";
-import { checkServerIdentity, type ConnectionOptions, connect as connectTls } from "node:tls";
+import { checkServerIdentity, type ConnectionOptions, connect as connectTls, type PeerCertificate } from "node:tls";
 import { CallCredentials, ChannelCredentials, type experimental } from "@grpc/grpc-js";
 import type { Certificates, Credentials } from "./credentials.js";
 import { hostOf, label } from "./settings.js";
 
 const PROBE_TIMEOUT_MS = 1000;
+
+/** Node.js would match `node*.example`, which RFC 9525 forbids. An empty name keeps it from using the common name. */
+function withoutPartialWildcards(certificate: PeerCertificate): PeerCertificate {
+  const subjectaltname = certificate.subjectaltname?.replace(/DNS:(?!\*\.)[^,"]*\*[^,"]*/g, "DNS:");
+  return { ...certificate, subjectaltname };
+}
 
 /**
  * Sets up the sockets of one gRPC channel, through the extension point that grpc-js offers for credentials. The stock
@@ -106,7 +112,7 @@ export class Sockets extends ChannelCredentials {
       secureContext: context,
       rejectUnauthorized: true,
       servername: isIP(name) ? undefined : name,
-      checkServerIdentity: (_, certificate) => checkServerIdentity(name, certificate),
+      checkServerIdentity: (_, certificate) => checkServerIdentity(name, withoutPartialWildcards(certificate)),
     };
   }
 

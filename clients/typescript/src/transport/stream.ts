@@ -23,6 +23,8 @@ export interface StreamOptions<T extends DescMessage> {
   method: DescMethod;
   response: T;
   timeoutMs?: number;
+  /** Is called before the first message. */
+  onAccepted?: () => void;
   onMessage: (message: MessageShape<T>) => void;
   /** Is called once, asynchronously, and is the last callback. The error is absent after the status OK. */
   onEnd: (error: QuorumqError | undefined) => void;
@@ -39,6 +41,7 @@ export class Stream<T extends DescMessage = DescMessage> {
   readonly #outgoing = new Deque<Uint8Array | "end">();
   #isWriting = false;
   #reading: "active" | "pausing" | "paused" = "active";
+  #isAccepted = false;
   #hasEnded = false;
 
   constructor(
@@ -48,11 +51,12 @@ export class Stream<T extends DescMessage = DescMessage> {
   ) {
     const { method, timeoutMs = Infinity } = options;
     const path = `/${method.parent.typeName}/${method.name}`;
+    const isStream = method.methodKind !== "unary";
     this.#call = channel.createCall(path, Date.now() + timeoutMs, undefined, null, undefined);
     this.#call.start(metadata, {
       onReceiveMetadata: () => (this.hasResponse = true),
       onReceiveMessage: (message: Buffer) => this.#receive(message),
-      onReceiveStatus: (status) => this.#finish(status.code === Code.OK ? undefined : fromStatus(status)),
+      onReceiveStatus: (status) => this.#finish(status.code === Code.OK ? undefined : fromStatus(status, isStream)),
     });
     this.#call.startRead();
   }
@@ -110,6 +114,8 @@ export class Stream<T extends DescMessage = DescMessage> {
       this.cancel(failure("INTERNAL", `cannot decode a response: ${messageOf(error)}`, { outcomeKnown: false }));
       return;
     }
+    if (!this.#isAccepted) this.options.onAccepted?.();
+    this.#isAccepted = true;
     this.options.onMessage(message);
     this.#readNext();
   }

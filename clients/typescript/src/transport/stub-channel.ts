@@ -119,7 +119,7 @@ class RoutedCall implements Call {
       onReceiveMessage: (message) => listener.onReceiveMessage(message),
       onReceiveStatus: (status) => {
         // The next call then avoids a node that is shutting down.
-        if (status.code === Code.UNAVAILABLE) node.failed(fromStatus(status));
+        if (status.code === Code.UNAVAILABLE) node.failed(fromStatus(status, false));
         finish(status);
       },
     });

@@ -40,12 +40,14 @@ final class Call<Q, R> extends ClientCall.Listener<R> {
   private final Cluster cluster;
   private final Listener<R> listener;
   private final String authorization;
+  private final boolean isStream;
   private final Future<?> connectTimer;
   private ClientCall<Q, R> call;
   private Security.Transport transport;
   private volatile boolean reached;
   private boolean repeatable = true;
   private int connectTicks;
+  private boolean accepted;
   private boolean ended;
   private boolean cancelled;
 
@@ -53,6 +55,7 @@ final class Call<Q, R> extends ClientCall.Listener<R> {
     this.node = node;
     this.listener = listener;
     cluster = node.cluster;
+    isStream = method.getType() != MethodDescriptor.MethodType.UNARY;
     authorization = cluster.security.authorization();
     connectTimer = cluster.loop.repeat(TICK, this::checkConnected);
     try {
@@ -108,6 +111,7 @@ final class Call<Q, R> extends ClientCall.Listener<R> {
     if (exposure != null) {
       throw Errors.retriable("TLS_MISMATCH", exposure);
     }
+    cluster.security.credentialWait.withhold(node.endpoint, authorization, Time.now());
     try {
       return node.channel();
     } catch (IllegalArgumentException invalidName) {
@@ -207,6 +211,10 @@ final class Call<Q, R> extends ClientCall.Listener<R> {
                   .formatted(node.endpoint, metadata.getClusterId(), cluster.id())));
       return;
     }
+    if (!accepted) {
+      accepted = true;
+      cluster.security.credentialWait.accepted();
+    }
     node.responded();
     listener.onMessage(message);
   }
@@ -239,19 +247,21 @@ final class Call<Q, R> extends ClientCall.Listener<R> {
   }
 
   private QuorumqException classify(Status status, Metadata trailers) {
-    QuorumqException error = Errors.from(node.endpoint, status, trailers);
-    if (error instanceof UnauthenticatedException) {
-      boolean renewed = cluster.security.hasChanged(authorization, transport);
-      if (node.transport() != cluster.security.transport()) {
-        node.dropChannel();
-      }
-      return error.withRetriable(renewed);
+    QuorumqException error = Errors.reported(status, trailers);
+    if (error == null) {
+      return Errors.from(node.endpoint, status, isStream);
     }
-    // gRPC reports some transport failures as INTERNAL or UNKNOWN, with a local cause.
-    boolean broken = status.getCause() != null || trailers.keys().isEmpty();
-    return broken && (error.is("INTERNAL") || error.is("UNKNOWN"))
-        ? Errors.inDoubt("CONNECTION_LOST", error.details().getMessage())
-        : error;
+    if (!(error instanceof UnauthenticatedException)) {
+      return error;
+    }
+    Security security = cluster.security;
+    boolean renewed = security.hasChanged(authorization, transport);
+    if (node.transport() != security.transport()) {
+      node.dropChannel();
+    }
+    return renewed
+        ? error.withRetriable(true)
+        : security.credentialWait.rejected(node.endpoint, authorization, error, Time.now());
   }
 
   private void fail(QuorumqException error) {

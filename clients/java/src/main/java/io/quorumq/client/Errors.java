@@ -57,20 +57,19 @@ final class Errors {
     return from(skipped.getError()).withContext(place);
   }
 
-  /** Uses the status details, or else the trailers, or else the status code. */
-  static QuorumqException from(String endpoint, Status status, Metadata trailers) {
+  /** Returns a node's error from the status details or else the trailers, or null. */
+  static QuorumqException reported(Status status, Metadata trailers) {
     Error details = details(status, trailers);
     if (details != null) {
       return from(details);
     }
-    String description = Objects.requireNonNullElse(status.getDescription(), "" + status.getCode());
     String reason = trailer(trailers, "quorumq-reason");
     if (reason.isEmpty()) {
-      return from(status.getCode(), endpoint + ": " + description);
+      return null;
     }
     Error.Builder error =
         Error.newBuilder()
-            .setMessage(description)
+            .setMessage(description(status))
             .setRetriable(trailer(trailers, "quorumq-retriable").equals("true"))
             .setOutcomeKnown(trailer(trailers, "quorumq-outcome").equals("known"));
     String retryAfter = trailer(trailers, "quorumq-retry-after-ms");
@@ -80,17 +79,31 @@ final class Errors {
     return create(reason, error.build());
   }
 
-  private static QuorumqException from(Status.Code code, String message) {
-    return switch (code) {
-      case OK, UNAVAILABLE, CANCELLED -> inDoubt("CONNECTION_LOST", message);
+  /**
+   * Interprets a status that comes from gRPC or a proxy. Only a node can refuse a stream, because
+   * nobody else knows what the stream has done so far.
+   */
+  static QuorumqException from(String endpoint, Status status, boolean isStream) {
+    // An error page may follow the first line.
+    String message = endpoint + ": " + description(status).lines().findFirst().orElse("");
+    if (isStream) {
+      return inDoubt("CONNECTION_LOST", message);
+    }
+    if (BodyLimit.isExceeded(message)) {
+      return BodyLimit.error(endpoint);
+    }
+    return switch (status.getCode()) {
       case DEADLINE_EXCEEDED -> inDoubt("TIMEOUT", message);
-      case ABORTED -> retriable("UNAVAILABLE", message);
       case INVALID_ARGUMENT -> rejected("BAD_REQUEST", message);
       case UNIMPLEMENTED -> rejected("FEATURE_NOT_ENABLED", message);
       case UNAUTHENTICATED, PERMISSION_DENIED, ALREADY_EXISTS, NOT_FOUND, FAILED_PRECONDITION ->
-          rejected(code.name(), message);
-      default -> inDoubt(code.name(), message);
+          rejected(status.getCode().name(), message);
+      default -> inDoubt("CONNECTION_LOST", message);
     };
+  }
+
+  private static String description(Status status) {
+    return Objects.requireNonNullElse(status.getDescription(), status.getCode().name());
   }
 
   private static String trailer(Metadata trailers, String name) {
@@ -119,8 +132,7 @@ final class Errors {
 
   static QuorumqException create(String reason, Error details) {
     return switch (reason) {
-      case "UNAVAILABLE",
-          "NO_LEADER",
+      case "NO_LEADER",
           "NODE_DRAINING",
           "DISK_FULL",
           "REMOTE_UNAVAILABLE",
@@ -162,6 +174,7 @@ final class Errors {
     return switch (reason) {
       case "RECORD_TOO_LARGE",
           "BATCH_TOO_LARGE",
+          "REQUEST_TOO_LARGE",
           "MALFORMED_BATCH",
           "EMPTY_BATCH",
           "BAD_NAME",

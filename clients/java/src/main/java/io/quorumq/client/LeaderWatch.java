@@ -23,6 +23,7 @@ final class LeaderWatch {
   private long outageSince = Time.NEVER;
 
   private long outageSeenAt;
+  private long reportedAt;
 
   void beginStream() {
     leaderless.clear();
@@ -67,9 +68,13 @@ final class LeaderWatch {
     return Math.max(0, outageSeenAt - outageSince);
   }
 
-  /** Returns whether no partition has a leader, and nodes have been left for that long enough. */
-  boolean isOutage(int partitions) {
-    return leaderless.size() == partitions && patience > Retries.OUTAGE_REPORTED;
+  /** Returns true once for every 30 seconds of an outage. */
+  boolean shouldReportOutage() {
+    if (outageSeenAt - Math.max(outageSince, reportedAt) < Retries.OUTAGE_REPORTED) {
+      return false;
+    }
+    reportedAt = outageSeenAt;
+    return true;
   }
 
   QuorumqException error(Node node) {

@@ -158,8 +158,33 @@ final class PartitionQueue {
   void retry(Batch batch, boolean mayBeStored) {
     batch.inFlight = false;
     batch.inDoubt |= mayBeStored;
+    batch.mayHavePassed |= mayBeStored;
     inFlight--;
     draining = true;
+  }
+
+  /** Ends an attempt whose stream a proxy's body limit may have cut. */
+  void cut(Batch batch) {
+    retry(batch, false);
+    batch.inDoubt = true;
+    batch.cuts++;
+  }
+
+  /** Returns whether the batch that is due has been cut off before. */
+  boolean nextWasCut() {
+    Batch next = inFlight < sent.size() ? firstWaiting() : sealed.peek();
+    return next != null && next.cuts > 0;
+  }
+
+  /**
+   * Rejects a batch that exceeds a proxy's body limit by itself. If it is the oldest, the streams
+   * that were cut ended within or before it, so they stored neither it nor those behind it.
+   */
+  void neverPasses(Batch batch, QuorumqException error) {
+    batch.rejection = error;
+    if (batch == sent.getFirst() && !batch.mayHavePassed) {
+      sent.forEach(unstored -> unstored.inDoubt &= unstored.mayHavePassed);
+    }
   }
 
   /**
@@ -177,6 +202,7 @@ final class PartitionQueue {
     for (int index = 0; index < response.getResultsCount(); index++) {
       if (!response.getResults(index).hasError()) {
         batch.inDoubt = true;
+        batch.mayHavePassed = true;
         batch.pinned.set(index);
       }
     }

@@ -71,6 +71,11 @@ final class Retries {
 
   /** Tries renewed credentials, and other nodes, whose catalogs may be newer. */
   private long rejected(Node node, QuorumqException error) {
+    if (error.details().hasRetryAfterMs()) { // The client waits for other credentials.
+      rejections = 0;
+      node.avoid();
+      return error.details().getRetryAfterMs() * Time.MILLISECOND;
+    }
     rejections++;
     if (error.isRetriable()) {
       return rejections <= REJECTIONS_MAX ? 0 : GIVE_UP;

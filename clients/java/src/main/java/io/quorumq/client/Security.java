@@ -8,12 +8,13 @@ import io.grpc.netty.shaded.io.grpc.netty.GrpcSslContexts;
 import io.grpc.netty.shaded.io.grpc.netty.NettySslContextChannelCredentials;
 import io.grpc.netty.shaded.io.netty.handler.ssl.SslContextBuilder;
 import io.grpc.netty.shaded.io.netty.util.NetUtil;
-import java.io.ByteArrayInputStream;
 import java.io.IOException;
 import java.io.InputStream;
 import java.net.InetAddress;
 import java.nio.file.Files;
 import java.nio.file.Path;
+import java.security.GeneralSecurityException;
+import java.security.cert.X509Certificate;
 import java.util.Arrays;
 import java.util.Base64;
 import java.util.HashMap;
@@ -33,6 +34,8 @@ final class Security {
   private static final String UNDECODABLE = Character.toString(0xFFFD);
   private static final String NOT_UTF_8 = " is not UTF-8 text; save it as UTF-8";
 
+  final CredentialWait credentialWait;
+
   private final Map<SecurityOption, String> options;
   private final Map<SecurityOption, String> pipes = new HashMap<>();
   private final Reloading<String> authorization;
@@ -49,7 +52,19 @@ final class Security {
   Security(Map<SecurityOption, String> given, Map<String, String> environment) {
     options = SecurityOption.resolve(given, environment);
     authorization = new Reloading<>("credentials", previous -> loadAuthorization());
-    transport = new Reloading<>("certificates", this::loadTransport);
+    transport = new Reloading<>("certificates", previous -> loadTransport(previous, environment));
+    credentialWait = new CredentialWait(credentialFile());
+  }
+
+  /** Returns the file from which the credentials are reread, or null if they are fixed. */
+  private String credentialFile() {
+    SecurityOption file = SecurityOption.TOKEN_FILE;
+    if (authorization().isEmpty()) {
+      file = SecurityOption.CERT_FILE;
+    } else if (option(SecurityOption.USER) != null) {
+      file = SecurityOption.PASSWORD_FILE;
+    }
+    return pipes.containsKey(file) ? null : option(file);
   }
 
   boolean usesTls() {
@@ -129,7 +144,7 @@ final class Security {
     return secret;
   }
 
-  private Transport loadTransport(Transport previous) {
+  private Transport loadTransport(Transport previous, Map<String, String> environment) {
     String ca = read(SecurityOption.CA_FILE);
     String certificate = read(SecurityOption.CERT_FILE);
     String key = read(SecurityOption.KEY_FILE);
@@ -138,30 +153,28 @@ final class Security {
       return previous;
     }
     return new Transport(
-        usesTls() ? tls(ca, certificate, key) : InsecureChannelCredentials.create(), files);
+        usesTls() ? tls(ca, certificate, key, environment) : InsecureChannelCredentials.create(),
+        files);
   }
 
-  private ChannelCredentials tls(String ca, String certificate, String key) {
+  private ChannelCredentials tls(
+      String ca, String certificate, String key, Map<String, String> environment) {
     SslContextBuilder context = GrpcSslContexts.forClient();
     String source = SecurityOption.CA_FILE + " " + option(SecurityOption.CA_FILE);
     try {
-      if (ca != null) {
-        context.trustManager(stream(ca));
-      }
+      context.trustManager(
+          ca == null ? Trust.ofSystem(environment) : new Trust(Pem.certificates(ca)));
       if (certificate != null) {
         source =
-            "%s %s and its PKCS #8 key"
+            "%s %s and its key"
                 .formatted(SecurityOption.CERT_FILE, option(SecurityOption.CERT_FILE));
-        context.keyManager(stream(certificate), stream(key));
+        List<X509Certificate> chain = Pem.certificates(certificate);
+        context.keyManager(Pem.key(key, chain.getFirst().getPublicKey()), chain);
       }
       return NettySslContextChannelCredentials.create(context.build());
-    } catch (SSLException | IllegalArgumentException e) {
+    } catch (SSLException | GeneralSecurityException | IllegalArgumentException e) {
       throw new IllegalArgumentException("cannot use " + source + ": " + e.getMessage(), e);
     }
-  }
-
-  private static InputStream stream(String text) {
-    return new ByteArrayInputStream(text.getBytes(UTF_8));
   }
 
   /** Returns the text of the file that an option names, or null if the option is absent. */

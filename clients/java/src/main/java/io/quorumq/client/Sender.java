@@ -169,18 +169,27 @@ final class Sender {
     }
   }
 
-  /** Chooses the stream for a partition's next batch, and returns whether it can be sent now. */
+  /**
+   * Chooses the stream for a partition's next batch, and returns whether it can be sent now. A
+   * batch that was cut off gets a stream of its own, so that a proxy's body limit applies to it
+   * alone.
+   */
   private boolean connect(Route route) {
     int partition = route.queue.partition;
     Node leader = topic.leader(partition);
+    boolean single = route.queue.nextWasCut();
+    if (route.queue.inFlight() > 0 && (single || route.link.single)) {
+      return false;
+    }
     if (route.queue.inFlight() > 0) {
       // Batches on two streams could overtake each other, so the old stream drains first.
       return (leader == null || leader == route.link.call.node) && route.link.call.isReady();
     }
     Node node = route.retries.node(() -> leader == null ? cluster.pick() : leader);
-    route.link = links.computeIfAbsent(node, Link::new);
+    route.link =
+        single ? new Link(node, true) : links.computeIfAbsent(node, key -> new Link(key, false));
     route.leaderEpoch = topic.leaderEpoch(partition);
-    return route.link.call.isReady();
+    return single || route.link.call.isReady();
   }
 
   private void handleRejection(Route route) {
@@ -344,10 +353,15 @@ final class Sender {
   /** One ProduceStream. Every attempt has its own id, so a late reply is never mistaken. */
   private final class Link implements Call.Listener<ProduceStreamResponse> {
     final Call<ProduceStreamRequest, ProduceStreamResponse> call;
+
+    /** Whether it carries one batch, and ends with the reply. */
+    final boolean single;
+
     private final Map<Long, Attempt> attempts = new HashMap<>();
     private long lastId;
 
-    Link(Node node) {
+    Link(Node node, boolean single) {
+      this.single = single;
       call =
           new Call<>(
               node, MessagingServiceGrpc.getProduceStreamMethod(), CallOptions.DEFAULT, this);
@@ -395,6 +409,9 @@ final class Sender {
 
     @Override
     public void onMessage(ProduceStreamResponse message) {
+      if (single) {
+        call.cancel();
+      }
       locked(() -> {
         Attempt attempt = attempts.remove(message.getProduced().getRequestId());
         if (attempt != null) {
@@ -412,17 +429,27 @@ final class Sender {
 
     /** A node that ends a stream on purpose has first replied to all that it accepted. */
     private void ended(QuorumqException error) {
-      links.remove(call.node);
+      links.remove(call.node, this);
       attempts
           .values()
-          .forEach(
-              attempt -> attempt.route().queue.retry(attempt.batch(), !error.isOutcomeKnown()));
+          .forEach(attempt -> unanswered(attempt.route().queue, attempt.batch(), error));
       for (Route route : active.values()) {
         if (route.link == this && stopCause == null && !backOff(route, error)) {
           refused(route, error);
         }
       }
       pump.ring();
+    }
+
+    private void unanswered(PartitionQueue queue, Batch batch, QuorumqException error) {
+      if (!BodyLimit.isCut(error)) {
+        queue.retry(batch, !error.isOutcomeKnown());
+        return;
+      }
+      queue.cut(batch);
+      if (single && batch.cuts >= BodyLimit.CUTS_MAX && BodyLimit.isExceeded(error.getMessage())) {
+        queue.neverPasses(batch, BodyLimit.error(call.node.endpoint));
+      }
     }
 
     /** A missing right may be granted again, so it fails only the present records. */

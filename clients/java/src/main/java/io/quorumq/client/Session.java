@@ -118,10 +118,12 @@ final class Session implements Call.Listener<ConsumeResponse>, Ledger.Origin {
       if (Time.now() - disconnectedAt >= patience) {
         return Cluster.pingError(retries.cause());
       }
-      return leaders.outageDuration() >= patience
-          ? Errors.retriable("NO_LEADER", "no partition of " + topic.name + " has a leader")
-          : null;
+      return leaders.outageDuration() >= patience ? noLeader() : null;
     }
+  }
+
+  private QuorumqException noLeader() {
+    return Errors.retriable("NO_LEADER", "no partition of " + topic.name + " has a leader");
   }
 
   /** Returns the next record, or null after the deadline or once the consumer has stopped. */
@@ -260,6 +262,9 @@ final class Session implements Call.Listener<ConsumeResponse>, Ledger.Origin {
     inbox.noteActivity(now);
     // A node reports missing leaders within one heartbeat interval, which is half of silenceMax.
     leaders.trackOutage(topic.partitions(), silenceMax / 2 + 2 * Time.SECOND, now);
+    if (leaders.shouldReportOutage()) {
+      inbox.report(noLeader());
+    }
     queue.renewLeases(now);
     if (settings.adaptive() && queue.isDelayed(now)) {
       window.bypass(inbox.load(), inbox.count(LeasedRecord.State.SETTLING));
@@ -288,9 +293,6 @@ final class Session implements Call.Listener<ConsumeResponse>, Ledger.Origin {
       call.abort(node.endpoint + " sends no heartbeats");
       node.dropChannel();
     } else if (leaders.shouldLeave(queue.partitions(), now)) {
-      if (leaders.isOutage(topic.partitions())) {
-        inbox.report(leaders.error(node));
-      }
       node.avoid();
       streamEnded(leaders.error(node));
     }

@@ -16,7 +16,8 @@ import java.util.function.ToIntFunction;
 
 /** Gathers the work of one step of a transaction. */
 final class StepBuffer {
-  private static final int STEP_BYTES = 1 << 20;
+  /** Leaves room below nginx's default limit of 1 MiB for what is not counted. */
+  private static final int STEP_BYTES = 900_000;
 
   /** Leaves room for the positions among the 20,000 items that a step may have. */
   private static final int STEP_ITEMS = 10_000;
@@ -39,6 +40,11 @@ final class StepBuffer {
 
   boolean isFull() {
     return bytes >= STEP_BYTES || items >= STEP_ITEMS;
+  }
+
+  /** A record of any size can have a step of its own. */
+  boolean hasRoom(Record record) {
+    return isEmpty() || bytes + framedSize(record) <= STEP_BYTES;
   }
 
   void addRecord(String topic, int partition, Record record) {

@@ -3,6 +3,7 @@ package io.quorumq.client;
 import static java.util.Objects.requireNonNull;
 
 import io.quorumq.v1.AckRequest;
+import io.quorumq.v1.Record;
 import io.quorumq.v1.Settlement;
 import io.quorumq.v1.TransactRequest;
 import io.quorumq.v1.TransactResponse;
@@ -82,7 +83,7 @@ public final class Transaction implements AutoCloseable {
 
   /**
    * Adds a copy of a record for a topic. The record cannot have a dedup id. The call blocks only
-   * when 1 MiB is buffered, until that is stored.
+   * when 900 KB are buffered, until that is stored.
    */
   public void send(String topic, OutgoingRecord record) {
     OutgoingRecord encoded = encode(record);
@@ -90,7 +91,8 @@ public final class Transaction implements AutoCloseable {
     add(() -> {
       OutgoingRecord sent =
           cluster.telemetry == null ? encoded : track(cluster.telemetry.startSend(topic, encoded));
-      buffer.addRecord(topic, sent.partition, sent.toMessage());
+      Record message = sent.toMessage();
+      bufferWithRoom(message).addRecord(topic, sent.partition, message);
     });
   }
 
@@ -106,7 +108,8 @@ public final class Transaction implements AutoCloseable {
           cluster.telemetry == null
               ? encoded
               : track(cluster.telemetry.startPublish(exchange, encoded));
-      buffer.addPublish(namespace, exchange, sent.toMessage());
+      Record message = sent.toMessage();
+      bufferWithRoom(message).addPublish(namespace, exchange, message);
     });
   }
 
@@ -208,6 +211,13 @@ public final class Transaction implements AutoCloseable {
     if (failure != null) {
       throw failure.copy();
     }
+  }
+
+  private StepBuffer bufferWithRoom(Record record) {
+    if (!buffer.hasRoom(record)) {
+      sendBuffer();
+    }
+    return buffer;
   }
 
   private void add(Runnable work) {
