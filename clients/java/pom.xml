@@ -163,6 +163,8 @@
         </configuration>
         <executions>
           <execution>
+            <!-- The plugin's cache is kept by id, and does not notice another generator. -->
+            <id>protoc-${protobuf.oldest}-grpc-${grpc.version}</id>
             <goals>
               <goal>generate</goal>
             </goals>
