@@ -14,9 +14,9 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := setup
 .PHONY: help setup proto generate lint lint-style lint-types lint-darwin released format test test-integration test-in-process test-all \
   test-summary coverage lint-benchmarks stress test-install test-image test-compatibility \
-  stress-simulated stress-real jepsen jepsen-install fuzz adapters lint-programs test-clients test-languages test-operations \
+  stress-simulated stress-real jepsen jepsen-install fuzz adapters shop lint-programs test-clients test-languages test-operations \
   test-sqs test-kafka test-kafka-parity test-amqp test-amqp-parity test-redis test-redis-parity test-benchmarks \
-  test-activemq test-activemq-parity test-amqp10 test-amqp10-parity test-mqtt soak demo cluster wheels lock clean
+  test-activemq test-activemq-parity test-amqp10 test-amqp10-parity test-mqtt soak demo cluster wheels packages lock clean
 
 help: ## List these targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "make %-19s %s\n", $$1, $$2 }' Makefile
@@ -179,9 +179,13 @@ adapters: setup ## Build the conformance adapters of all client libraries
 	$(call in_libraries,adapter)
 	$(MAKE) --no-print-directory -C clients/python adapter
 
-lint-programs: adapters ## Lint the console, the other languages' libraries and the suites' client programs, and build the latter
+shop: adapters ## Build the example shop in clients/examples/shop
+	$(MAKE) --no-print-directory -C clients/examples/shop build
+
+lint-programs: shop ## Lint the console, the other languages' libraries and the suites' client programs, and build the latter
 	$(MAKE) --no-print-directory -C node/console lint
 	$(call in_libraries,lint)
+	$(MAKE) --no-print-directory -C clients/examples/shop lint
 	for suite in sqs kafka amqp amqp10 redis activemq mqtt; do $(MAKE) --no-print-directory -C tests/$$suite lint programs || exit; done
 
 # For Go's race detector, the standard library and all dependencies are compiled a second time.
@@ -190,7 +194,7 @@ test-clients: setup ## Unit-test the Go, Java and TypeScript libraries (needs th
 
 # Some of these tests are bound by the CPU and have deadlines, so nothing else may run beside them.
 test-languages: CLUSTERS = 2
-test-languages: adapters ## Run the conformance suite of all client libraries (needs their toolchains)
+test-languages: shop ## Run the conformance suite of all client libraries (needs their toolchains)
 	ADAPTER_PYTHON=$(CURDIR)/clients/python/build/.installed/bin/python $(PYTEST_REAL_NODES) tests/languages
 
 # Prometheus, Helm, Kubernetes and SeaweedFS are installed from conda-forge into .cache/programs.
@@ -264,6 +268,12 @@ WHEELS ?= dist
 wheels: setup ## Build the server and client wheels in dist/
 	QUORUMQ_REQUIRE_CONSOLE=1 $(PY) -m pip wheel --quiet --no-deps --no-build-isolation --no-index --wheel-dir $(WHEELS) clients/python .
 
+# A Go module is published as its source.
+packages: ## Build the client libraries' wheel, npm package and jars in dist/, ready to publish
+	for library in python typescript java; do $(MAKE) --no-print-directory -C clients/$$library package || exit; done
+	mkdir -p dist
+	cp clients/python/build/quorumq-* clients/typescript/build/quorumq-* clients/java/build/quorumq-* dist/
+
 # pip-tools runs in an environment of its own.
 REQUIREMENTS = import tomllib; project = tomllib.load(open("pyproject.toml", "rb"))["project"]; \
   print(*project["dependencies"], *project["optional-dependencies"]["dev"], sep="\n")
@@ -277,7 +287,7 @@ lock: ## Upgrade the versions in requirements.lock
 
 clean: ## Remove .venv, generated code and caches
 	rm -rf .venv clients/python/quorumq/v1 cluster/v1 node/v1 .mypy_cache .ruff_cache .pytest_cache .hypothesis dist
-	rm -rf clients/examples/go/gen
+	rm -rf clients/examples/go/gen $(addprefix clients/examples/shop/*/,build node_modules target)
 	$(call in_libraries,clean)
 	$(MAKE) --no-print-directory -C clients/python clean
 	$(MAKE) --no-print-directory -C node/console clean
