@@ -22,7 +22,13 @@ async def _filtered(
         await client.admin.create_topic(topic, record_bytes_max=16 << 20, batch_bytes_max=16 << 20)
         for number, one in enumerate(settings):
             await client.admin.create_subscription(
-                topic, f"q{number}", kind="queue", config=None, start="latest", **one
+                topic,
+                f"q{number}",
+                kind="queue",
+                config=None,
+                start="latest",
+                keep_existing=False,
+                **one,
             )
     await produce(node, topic, batch(b"".join(field(1, one) for one in records), len(records)))
     request = PullRequest(
