@@ -110,8 +110,17 @@ class AdminService:
         self.traces = AdminTraces(access, operations)
         self.dead_letters = DeadLetterSummaries(router, access)
         self.statistics = AdminStatistics(cluster, router, counters, disk, tasks)
+        self._add_users_of_statistics(cluster, router, access, groups)
+
+    def _add_users_of_statistics(
+        self,
+        cluster: Cluster,
+        router: PartitionRouter,
+        access: CatalogAccess,
+        groups: CoordinatorLocator,
+    ) -> None:
         self.held_space = HeldSpace(cluster, self.statistics)
         self.ranking = Ranking(self.statistics)
-        self.listings = AdminListings(access, self.ranking, wall_ms)
+        self.listings = AdminListings(access, self.ranking, cluster.time.now_ms)
         self.history = AdminHistory(cluster, router, self.statistics)
         self.groups = AdminConsumerGroups(access, self.subscriptions, self.statistics, groups)
