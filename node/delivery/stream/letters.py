@@ -70,6 +70,8 @@ class StreamLetters:
         # After these errors, the owner's node asks again.
         with suppress(RequestRefused, RaftRefused, ProposalLost, ProposalOutcomeUnknown):
             while letters := local.store.machine.failures.of(subscription_id).letters():
+                if self.router.catalog.subscription_by_id(subscription_id) != subscription:
+                    return  # The next move uses the new dead-letter topic, if there is one.
                 try:
                     moved_below = await self._store_first(local, subscription, letters)
                 except RequestRefused as refused:

@@ -96,3 +96,19 @@ async def test_a_late_reply_skips_no_replayed_record(_cluster, client, *, monkey
         replies.released.set()
         await until_positions(client, [2])
     assert await letter_places(client) == [(0, 0), (0, 0)]
+
+
+@alone
+async def test_letters_follow_a_new_topic_while_earlier_ones_move(cluster, client, *, monkeypatch):
+    replies = DelayedReplies(monkeypatch)
+    await client.admin.create_topic("former")
+    await set_up(client, failed_attempts_max=1, dead_letter_topic="former")
+    await fill(client, 0, 1, bad=[0])
+    async with Worker(client):
+        await replies.stored.wait()
+        await client.admin.alter_subscription(TOPIC, STREAM, dead_letter_topic=LETTERS)
+        await fill(client, 0, 1, bad=[0])
+        await until(lambda: len(waiting_letters(cluster)) == 2)
+        replies.released.set()
+        await until_positions(client, [2])
+    assert await letter_places(client) == [(0, 1)]
