@@ -7,6 +7,7 @@ This table can. A record moves through it like this:
        └────────────────────────── cancelled ────────────────────────────────────────┘
 
 A record that is given up has a *letter number*, by which the dead-letter topic recognizes a repeat.
+If that topic is unset meanwhile, the record is retried, and its next failure withdraws the letter.
 Rows leave the table when the position passes them (stream_skips.py).
 """
 
@@ -107,10 +108,12 @@ class StreamFailures:
 
     def _add_failure(self, failure: Failure, now_ms: int) -> None:
         row = self.failing.get(failure.offset) or FailingRecord(History(), "")
-        if row.letter_number or failure.offset in self.skipped:
-            return
         history = row.history
-        if failure.failed_attempts > history.failed_attempts:
+        is_new = failure.failed_attempts > history.failed_attempts
+        is_retried = is_new and not failure.cause  # Its dead-letter topic is no longer set.
+        if (row.letter_number and not is_retried) or failure.offset in self.skipped:
+            return
+        if is_new:
             history = history.failed(now_ms, failure.reason)
             history.failed_attempts = failure.failed_attempts
         row = FailingRecord(history, failure.reason)

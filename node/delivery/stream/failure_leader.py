@@ -123,7 +123,8 @@ def _to_log(
     for reported in request.failures:
         offset = reported.offset
         row = known.failing.get(offset)
-        is_done = offset < position or offset in known.skipped or (row and row.letter_number)
+        is_given_up = row and row.letter_number and settings.dead_letter_topic
+        is_done = offset < position or offset in known.skipped or is_given_up
         if is_done or offset >= machine.stable_offset:
             continue
         failure = own.Failure(
@@ -145,7 +146,7 @@ def _is_outdated(
     logged = row.history.failed_attempts
     if failure.failed_attempts <= logged:
         return False
-    if failure.failed_attempts <= settings.failed_attempts_max:
+    if row.letter_number or failure.failed_attempts <= settings.failed_attempts_max:
         return True
     return failure.failed_attempts >= 2 * logged or now_ms - row.failed_at_ms >= _RECOUNT_MS
 

@@ -30,6 +30,7 @@ from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.read_only import id_in
 from node.store.metadata.survey import is_surveyed, surveyed_topics
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
+from node.store.metadata.topics.subscription_settings import queue_settings
 from node.store.replica.instance_sizes import Figure
 from node.store.replica.local import LocalReplica
 from node.store.replica.open_transactions import blocking_transaction
@@ -164,7 +165,8 @@ def _read_subscription(
     position = machine.positions.get(known_id)
     if position is not None and (position.generation or position.mark):
         reading.consumers = len(reading.owners)
-    reading.blocking_record = blocking_record(local, known_id)
+    target = queue_settings(row.settings).dead_letter_topic
+    reading.blocking_record = blocking_record(local, known_id, target)
     reading.failing_records = int(reading.blocking_record is not None)
     return reading, None
 

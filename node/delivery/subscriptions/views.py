@@ -23,9 +23,10 @@ from node.store.metadata.objects.group_records import using_group
 from node.store.metadata.partition_router import PartitionRouter, propose
 from node.store.metadata.read_only import require_writable, stored_id
 from node.store.metadata.topics.model import Topic
+from node.store.metadata.topics.subscription_settings import queue_settings
 from node.store.replica.local import LocalReplica
 from node.store.replica.open_transactions import blocking_transaction
-from node.store.replica.progress import progress_of, read_progress
+from node.store.replica.progress import blocking_record, progress_of, read_progress
 from node.v1.consume_pb2 import OpenConsumer
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import messaging_pb2 as messaging
@@ -143,7 +144,12 @@ class SubscriptionViews:
                 leader = self._find(local.group_id, request.name)
                 async with asyncio.timeout(_REFRESH_S):
                     await leader.refresh()
-        progress = progress_of(local, stored_id(self._router.catalog, local, request.name))
+        known_id = stored_id(self._router.catalog, local, request.name)
+        progress = progress_of(local, known_id)
+        row = self._router.catalog.subscription_by_id(request.name)
+        target = queue_settings(row.settings).dead_letter_topic if row else ""
+        if (record := blocking_record(local, known_id, target)) is not None:
+            progress.blocking_record.CopyFrom(record)
         if (blocking := blocking_transaction(local)) is not None:
             progress.blocking_transaction.CopyFrom(blocking)
         if leader is not None and not leader.has_ended:

@@ -9,7 +9,6 @@ from node.partition.accounts.balance import balance_of, stream_backlog
 from node.partition.machine import PartitionMachine
 from node.partition.queues.queue import Queue
 from node.partition.queues.update import shown_reason
-from node.partition.stream_failures import StreamFailures
 from node.store.replica.due_times import oldest_due_ms
 from node.store.replica.local import LocalReplica
 from quorumq.v1 import admin_pb2 as pb
@@ -98,34 +97,31 @@ def progress_of(local: LocalReplica, subscription_id: str) -> pb.SubscriptionPar
         shown.generation = position.generation
     if (owner := machine.positions.owners.get(subscription_id)) is not None:
         shown.session_id = owner.session_id
-    if (blocking := blocking_record(local, subscription_id)) is not None:
-        shown.blocking_record.CopyFrom(blocking)
     return shown
 
 
-def blocking_record(local: LocalReplica, subscription_id: str) -> pb.BlockingRecord | None:
+def blocking_record(
+    local: LocalReplica, subscription_id: str, dead_letter_topic: str
+) -> pb.BlockingRecord | None:
     """Returns the first failing record of a stream. Later ones may have succeeded since, which
     their consumer cannot commit yet."""
     machine = local.store.machine
     failures = machine.failures.of(subscription_id)
-    for offset in failures.failing:
-        if machine.live_offset(offset) == offset:
-            return described_failure(local.partition, offset, failures)
-    return None
-
-
-def described_failure(partition: int, offset: int, failures: StreamFailures) -> pb.BlockingRecord:
+    offset = next((at for at in failures.failing if machine.live_offset(at) == at), None)
+    if offset is None:
+        return None
     failing = failures.failing[offset]
     last = failing.history.attempts[-1]
+    is_given_up = bool(failing.letter_number and dead_letter_topic)  # Otherwise it is retried.
     return pb.BlockingRecord(
-        partition=partition,
+        partition=local.partition,
         offset=offset,
         failed_attempts=failing.history.failed_attempts,
         first_failed_at_ms=failing.history.failed_at_ms,
         last_failed_at_ms=last.at_ms,
         reason=shown_reason(last.reason),
-        is_given_up=bool(failing.letter_number),
-        dead_letter_wait_reason=failures.wait_reason if failing.letter_number else "",
+        is_given_up=is_given_up,
+        dead_letter_wait_reason=failures.wait_reason if is_given_up else "",
     )
 
 

@@ -121,6 +121,24 @@ async def test_a_letter_that_waits_for_its_topic_is_named_and_then_traced(ledger
 
 
 @alone
+async def test_a_letter_whose_topic_is_unset_is_a_failing_record_again(ledger):
+    s = ledger.s
+    await ledger.alter(dead_letter_topic="later", failed_attempts_max=1)
+    await s.send(BAD)
+    async with ledger.consuming():
+        await asyncio.sleep(2)
+    await ledger.alter(dead_letter_topic="", failed_attempts_max=0)
+    (partition,) = await ledger.partitions()
+    assert not partition.blocking_record.is_given_up
+    assert (await s.current(0, "s")).state == pb.TRACE_STATE_WAITING
+    async with ledger.consuming():
+        await asyncio.sleep(10)
+        (problem,) = await ledger.problems()
+        assert problem.advice.startswith("Fix the consumer")
+        assert problem.value == 8
+
+
+@alone
 async def test_a_letter_is_redriven_only_to_a_queue_that_is_named(ledger):
     s = ledger.s
     await s.queue("others")

@@ -42,7 +42,7 @@ from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.read_only import id_in
 from node.store.metadata.topics.model import Subscription, SubscriptionKind
-from node.store.metadata.topics.subscription_settings import QueueRules
+from node.store.metadata.topics.subscription_settings import QueueRules, queue_settings
 from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica.local import LocalReplica
 from node.store.replica.progress import blocking_record, sessionless_consumers_of, stream_position
@@ -331,14 +331,15 @@ class Inspection:
     ) -> None:
         """Adds the record's own failures, and the failing record that holds back the position."""
         failures = self.local.store.machine.failures.of(subscription_id)
+        target = queue_settings(row.settings).dead_letter_topic
         if (failing := failures.failing.get(self.offset)) is not None:
             _add_history(delivery, failing.history)
             delivery.ClearField("delivery_count")
-            if failing.letter_number:
+            if failing.letter_number and target:
                 delivery.state = pb.TRACE_STATE_DEAD_LETTERING
                 delivery.dead_letter.at_ms = delivery.attempts[-1].at_ms
                 delivery.dead_letter.reason = delivery.attempts[-1].reason
-        blocking = blocking_record(self.local, subscription_id)
+        blocking = blocking_record(self.local, subscription_id, target)
         topic = self._catalog.topic(row.topic)
         if blocking is not None and topic is not None and blocking.offset <= self.offset:
             delivery.waits.append(blocking_wait(topic.name, row.name, blocking, self.offset))
