@@ -6,11 +6,15 @@ that when it defers removals (mirrors/undoing.py).
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import chain, islice, takewhile
 
 from node.partition import commands as c
-from node.partition.accounts.removals import count_skipped
+from node.partition.accounts.account import NO_REMOVALS, Cause
+from node.partition.accounts.balance import stable_position
+from node.partition.accounts.removals import count_skipped, count_stream_move
 from node.partition.partition import Partition
+from node.partition.positions import Position
 from node.partition.stream_failures import StreamFailures
 from node.v1.stream_failures_pb2 import FailuresChange
 
@@ -68,6 +72,28 @@ def pass_skipped(machine: Partition, subscription_id: str) -> None:
         if offset < stored.position:  # The commit that passed it has counted it as acknowledged.
             machine.queues.context.counts.acknowledged_records -= 1
     machine.failures.put(subscription_id, failures.from_position(position))
+
+
+def undo_commits(machine: Partition, subscription_id: str, former: Position) -> None:
+    """Moves a position back. The cancelled and dead-lettered records that the account remembers
+    are skipped again."""
+    before = stable_position(machine, subscription_id)
+    account = machine.account_of(subscription_id)
+    history = NO_REMOVALS if account is None else account.history
+    if not machine.positions.move_back(subscription_id, former):
+        return
+    count_stream_move(machine, subscription_id, before)
+    skipped = {
+        offset: removed.cause
+        for removed in history.removals
+        if removed.is_dead_letter or removed.cause is Cause.CANCELLATION
+        for offset in range(max(removed.first, former.position), removed.end)
+    }
+    if skipped:
+        failures = machine.failures.of(subscription_id)
+        failures = replace(failures, skipped=failures.skipped | skipped)
+        machine.failures.put(subscription_id, failures.from_position(former.position))
+        pass_skipped(machine, subscription_id)
 
 
 def _has_rows_below(failures: StreamFailures, position: int) -> bool:

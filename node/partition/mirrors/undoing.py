@@ -11,9 +11,7 @@ that could notice those records, it applies the deferred removals after all.
 from collections.abc import Callable, Iterator
 
 from node.partition import commands as c
-from node.partition import trimming
-from node.partition.accounts.balance import stable_position
-from node.partition.accounts.removals import count_stream_move
+from node.partition import stream_skips, trimming
 from node.partition.mirrors.undo_log import Period, Removal, UndoLog
 from node.partition.offset_bits import BLOCK_OFFSETS, first_bit
 from node.partition.partition import Partition
@@ -79,9 +77,7 @@ def undo(machine: Partition) -> None:
             if (queue := machine.queues.get(subscription_id)) is not None:
                 _requeue(machine, queue, blocks)
         for subscription_id, former in sorted(period.positions.items()):
-            before = stable_position(machine, subscription_id)
-            if machine.positions.move_back(subscription_id, former):
-                count_stream_move(machine, subscription_id, before)
+            stream_skips.undo_commits(machine, subscription_id, former)
 
 
 def _requeue(machine: Partition, queue: Queue, blocks: dict[int, int]) -> None:
