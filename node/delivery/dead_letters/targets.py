@@ -162,11 +162,15 @@ def named_subscriptions(catalog: TopicCatalog, topic: Topic) -> list[Subscriptio
 
 def senders_in(catalog: TopicCatalog, topic: Topic) -> list[Subscription]:
     """Returns the subscriptions that can have dead letters: all queues, and some streams."""
-    return [
-        row
-        for row in catalog.consuming_subscriptions(topic.number)
-        if row.kind is SubscriptionKind.QUEUE or queue_settings(row.settings).dead_letter_topic
-    ]
+    return [*catalog.queues_of(topic.number), *sending_streams(catalog, topic)]
+
+
+def sending_streams(catalog: TopicCatalog, topic: Topic) -> list[Subscription]:
+    """Returns the existing streams with a dead-letter topic, as a planned catalog leaves them."""
+    listed = catalog.consuming_subscriptions(topic.number)
+    numbers = [row.number for row in listed if row.kind is SubscriptionKind.STREAM]
+    rows = filter(None, map(catalog.subscription, numbers))
+    return [row for row in rows if queue_settings(row.settings).dead_letter_topic]
 
 
 def lacks_target(catalog: TopicCatalog, source: Topic, settings: QueueSettings) -> bool:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import islice
 from math import inf
@@ -27,6 +27,7 @@ from node.delivery.queue.scheduling.terms import priorities_of
 from node.partition.commands import ADDRESSED
 from node.partition.offset_bits import bits_at, lowest, offsets_of, range_bits
 from node.partition.queues.queue import Queue
+from node.partition.queues.rows import DeadLetters
 from node.store.metadata.topics.subscription_settings import QueueRules, QueueSettings
 from node.store.replica.local import LocalReplica
 from node.store.replica.rows import row_bytes, row_columns, row_features
@@ -113,9 +114,9 @@ class BacklogScan:
         for messages in self.removed[setting]:
             yield from self._list(messages, reason)
 
-    def list_waiting(self) -> Steps[None]:
-        """Adds the dead letters that have not left the queue to `letters`."""
-        for row in [*self.queue.dead_letters.values(), *self.queue.kept_letters.values()]:
+    def list_waiting(self, rows: Iterable[DeadLetters]) -> Steps[None]:
+        """Adds dead letters that have not left their subscription to `letters`."""
+        for row in rows:
             reason = death_reason(row, self.settings)
             for batch in self._batches(row.base_offset, row.base_offset + row.bits.bit_length()):
                 bits = row.bits << max(0, row.base_offset - batch.base_offset)

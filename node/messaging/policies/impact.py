@@ -110,10 +110,9 @@ class ImpactEstimator:
             lambda one: self._dead_letter_check.have_left(Target(self._catalog, *one), deadline),
         )
         for (topic, row), have_left in zip(senders, answers, strict=True):
-            if have_left is not True:
-                request = estimate.questions.request_of(topic, row)
-                request.drops_dead_letters = True  # Only then does a leader count them.
-                estimate.questions.ask(topic, row, request)
+            # Those of a stream are not awaited, because they move only while it has a consumer.
+            if have_left is not True or row.kind is SubscriptionKind.STREAM:
+                estimate.questions.ask_for_letters(topic, row)
 
     async def _add_namespace(self, estimate: Estimate, namespace: str, deadline: Deadline) -> None:
         catalog = self._catalog
@@ -282,7 +281,8 @@ class ImpactEstimator:
             return answer
         row = catalog.subscription_by_id(request.subscription_id)
         if row is not None and row.kind is SubscriptionKind.STREAM:
-            return losses.stream_losses(local, request)
+            known_id = stored_id(catalog, local, row.subscription_id)
+            return await losses.stream_losses(local, known_id, request)
         if catalog.is_passive(local.topic) or request.is_passive:
             queue = local.store.machine.queues.get(
                 stored_id(catalog, local, request.subscription_id)

@@ -23,6 +23,7 @@ from math import inf
 from typing import NamedTuple
 
 from node.base.work.pace import paced
+from node.delivery.dead_letters.targets import sending_streams
 from node.messaging.policies import stricter
 from node.messaging.policies.advice import target_warning
 from node.messaging.policies.backlog import TTL
@@ -80,7 +81,7 @@ class Estimate:
         self.route_changes = RouteChanges(old, new, self.report)
         self._target_warning = cache(partial(target_warning, new))  # Many queues share a route.
         # Dead letters that are on their way to a queue can exceed its new limit too.
-        self.senders: list[tuple[Topic, Subscription]] = []  # the queues that send dead letters
+        self.senders: list[tuple[Topic, Subscription]] = []  # those that send dead letters
         self.shrinking: set[str] = set()  # the topics that get less room, or whose queues do
         self._added = set[int]()  # the numbers of the topics that have been compared
         self.counts_lifting = False  # The expiries that a lifted protection releases count as new.
@@ -105,6 +106,16 @@ class Estimate:
             if new_row := self.new.subscription(old_row.number):
                 old_queue = QueueVersion(self.old, old_row)
                 self._compare_queue(old_topic, old_queue, QueueVersion(self.new, new_row))
+        async for new_stream in paced(sending_streams(self.new, new_topic)):
+            if old_stream := self.old.subscription(new_stream.number):
+                self._compare_stream_route(old_topic, old_stream, new_stream)
+
+    def _compare_stream_route(self, topic: Topic, old: Subscription, new: Subscription) -> None:
+        """A stream's dead letters wait like those of a queue, but no limit adds to them."""
+        self.senders.append((topic, new))
+        settings = queue_settings(old.settings), queue_settings(new.settings)
+        if self.route_changes.affects_waiting_letters(namespace_of(topic.name), *settings):
+            self.questions.ask_for_letters(topic, new)
 
     def _compare_topic(self, old: TopicVersion, new: TopicVersion) -> None:
         self._warn_of_skipping_policies(new.subject)
@@ -158,7 +169,7 @@ class Estimate:
         topic = self.old.topic(new_row.topic)
         if old_row is None or topic is None:
             return
-        request = PartitionImpactRequest()
+        request = self.questions.request_of(topic, new_row)
         expiry_ms = idle_expiry_ms(new_row.settings)  # 0 means that it never expires.
         if 0 < expiry_ms < (idle_expiry_ms(old_row.settings) or inf):
             request.limits.idle_expiry_ms = expiry_ms
@@ -187,6 +198,8 @@ class Estimate:
             request.counts_deadlines = True
             request.drops_dead_letters = queue.settings.keeps_dead_letters  # They begin to move.
             self.questions.ask(topic, row, request)
+        async for row in paced(sending_streams(self.new, topic)):
+            self.questions.ask_for_letters(topic, row)
 
     def _add_first_subscription(self, topic: Topic, row: Subscription) -> None:
         """A topic that deletes consumed records loses those that its only subscription skips."""

@@ -45,15 +45,28 @@ def stream_deadline_losses(local: LocalReplica) -> PartitionImpact | None:
     )
 
 
-def stream_losses(local: LocalReplica, request: PartitionImpactRequest) -> PartitionImpact:
+async def stream_losses(
+    local: LocalReplica, subscription_id: str, request: PartitionImpactRequest
+) -> PartitionImpact:
     """Counts the unread records of a stream subscription that an idle expiry deletes, or that will
-    be too old when a pause ends."""
+    be too old when a pause ends. It also lists its waiting dead letters."""
     store = local.store
     machine = store.machine
-    position = machine.done_below(request.subscription_id)
+    position = machine.done_below(subscription_id)
     aged = machine.count_records(position, _aged_end(store, _rules_of(request)))
     losses = _losses(request, {TTL: aged} if aged else {})
-    is_used = request.subscription_id in machine.positions.owners
+    waiting = machine.failures.of(subscription_id).letters() if request.drops_dead_letters else []
+    if letters := [
+        one for one in waiting if machine.live_offset(one.base_offset) == one.base_offset
+    ]:
+        queue = Queue(0, "", position, machine.queues.context)
+        scan = BacklogScan(local, queue, queue_settings(b""), QueueRules(), counts_deadlines=False)
+        await _completes(scan.list_waiting(letters))
+        losses.settings.append("dead_letter_exchange")
+        losses.dead_lettered_messages += len(letters)
+        losses.letters.extend(scan.letters.values())
+        losses.message_bytes = round(_mean_size(store, queue))
+    is_used = subscription_id in machine.positions.owners
     if request.limits.HasField("idle_expiry_ms") and not is_used:
         _add_expiry(losses, machine.count_records(position))
     return losses
@@ -188,7 +201,8 @@ def _upper_bounds(limits: QueueRules, pending: int, aged: int) -> dict[str, int]
 
 def _list_letters(scan: BacklogScan, request: PartitionImpactRequest) -> Steps[None]:
     if request.drops_dead_letters:
-        yield from scan.list_waiting()
+        queue = scan.queue
+        yield from scan.list_waiting([*queue.dead_letters.values(), *queue.kept_letters.values()])
     for setting in scan.removed:
         if _dead_letters(request, setting):
             yield from scan.list_removed(setting)

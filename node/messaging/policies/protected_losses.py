@@ -18,7 +18,7 @@ from cluster.controller.commands import CatalogCommand
 from node.base.impact_text import add_up, described_loss
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import protection_refusal
-from node.delivery.dead_letters.targets import TargetFinder
+from node.delivery.dead_letters.targets import TargetFinder, senders_in
 from node.log.events.service import EventLog
 from node.messaging.policies.advice import removing_settings
 from node.messaging.policies.change import Change
@@ -69,7 +69,7 @@ class _LetterPaths:
         return {topic.name for topic in topics if topic and self._limits_of(topic)}
 
     def targets_of(self, topic: Topic) -> list[str]:
-        rows = self._new.queues_of(topic.number)
+        rows = senders_in(self._new, topic)
         return sorted({name for row in rows for name in self._finder.targets_of(row)})
 
     def displaced_from(self, topic: Topic) -> Protection | None:

@@ -50,6 +50,12 @@ class Questions:
         resource.expires = request.limits.HasField("idle_expiry_ms")  # until a leader disagrees
         self.by_id[_key(topic, subscription)] = Question(topic, subscription, request)
 
+    def ask_for_letters(self, topic: Topic, subscription: Subscription) -> None:
+        """Has the leaders count the dead letters that wait to leave a subscription."""
+        request = self.request_of(topic, subscription)
+        request.drops_dead_letters = True
+        self.ask(topic, subscription, request)
+
     def report_line(self, topic: Topic, subscription: Subscription | None) -> pb.ResourceImpact:
         """Returns the report's line for a topic or a subscription, and adds it if necessary."""
         resource = pb.ResourceImpact(topic=topic.name)

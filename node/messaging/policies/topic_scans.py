@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 from itertools import islice
 
 from node.base.work.pace import paced, pause_if_due
+from node.delivery.dead_letters.targets import senders_in
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.listing import scan_names
 from node.store.metadata.policies.queues import settings_with_policies
@@ -31,7 +32,7 @@ async def all_topics(catalog: TopicCatalog, namespace: str) -> AsyncIterator[Top
 
 
 class ProtectedSenders:
-    """Remembers the protected topics whose queues have a dead-letter target, so that a declaration
+    """Remembers the protected topics that have a dead-letter target, so that a declaration
     need not search for them. Call `note` with each shared topic that changes."""
 
     def __init__(self, catalog: TopicCatalog) -> None:
@@ -41,9 +42,9 @@ class ProtectedSenders:
 
     def note(self, topic: Topic) -> None:
         catalog = self._catalog
-        queues = catalog.queues_of(topic.number) if records_protection(catalog, topic) else []
+        rows = senders_in(catalog, topic) if records_protection(catalog, topic) else []
         self._numbers.discard(topic.number)
-        if any(settings_with_policies(catalog, row).keeps_dead_letters for row in queues):
+        if any(settings_with_policies(catalog, row).keeps_dead_letters for row in rows):
             self._numbers.add(topic.number)
 
     async def listed(self) -> list[Topic]:
