@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from node.delivery.dead_letters.storing import LetterStore
+from quorumq.errors import QuorumqError
 from tests.conformance.delivery_backends import with_client
 from tests.conformance.failing_streams import (
     LETTERS,
@@ -112,3 +113,38 @@ async def test_letters_follow_a_new_topic_while_earlier_ones_move(cluster, clien
         replies.released.set()
         await until_positions(client, [2])
     assert await letter_places(client) == [(0, 1)]
+
+
+@alone
+async def test_a_transaction_commits_no_position_past_a_waiting_letter(cluster, client):
+    await set_up(client, dead_letter_topic="missing")
+    await fill(client, 0, 2)
+    async with client.consumer(TOPIC, STREAM) as consumer:
+        first, second = [await anext(consumer) for _ in range(2)]
+        first.dead_letter()
+        await until(lambda: waiting_letters(cluster))
+        with pytest.raises(QuorumqError, match="TRANSACTION_ABORTED"):
+            async with client.transaction() as transaction:
+                transaction.ack(second)
+    assert await positions(client) == [0]
+    assert waiting_letters(cluster)
+
+
+@alone
+async def test_letters_move_once_although_their_partitions_are_rebalanced(
+    _cluster, client, *, monkeypatch
+):
+    replies = DelayedReplies(monkeypatch)
+    await set_up(client, 2, failed_attempts_max=1, dead_letter_topic=LETTERS)
+    for partition in range(2):
+        await fill(client, partition, 3, bad=[1])
+    async with Worker(client) as first:
+        await replies.stored.wait()
+        async with Worker(client) as second:
+            await asyncio.sleep(60)
+            assert await positions(client) == [1, 1]
+            replies.released.set()
+            await until_positions(client, [3, 3])
+    assert await letter_places(client) == [(0, 1), (1, 1)]
+    assert (first.failures.total(), second.failures.total()) == (2, 0)
+    assert second.handled, "a partition has moved"
