@@ -23,22 +23,9 @@ from tests.conformance.failing_streams import (
     until_positions,
 )
 from tests.conformance.stream_readers import STREAM, TOPIC
+from tests.simulation.consume.failures_harness import leader_of, letter_places
 from tests.simulation.reading_harness import store_values, with_topic
 from tests.simulation.stream_harness import StreamConsumer, create_stream
-
-
-def leader_of(cluster, partition=0):
-    """Returns the leading replica, and the subscription's id."""
-    catalog = cluster.brokers()[0].controller.catalog
-    topic = catalog.topic_by_name(f"default/{TOPIC}")
-    subscription = catalog.subscription_by_name(topic.number, STREAM)
-    return cluster.leader(topic.group_ids[partition]), subscription.subscription_id
-
-
-async def letter_places(client):
-    headers = [letter.header_map for letter in await letters(client)]
-    prefix = "quorumq-dead-letter-"
-    return sorted((one[prefix + "partition"], one[prefix + "offset"]) for one in headers)
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ from tests.conformance.failing_streams import (
     until_positions,
 )
 from tests.conformance.stream_readers import STREAM, TOPIC
-from tests.simulation.consume.test_stream_failures import leader_of, letter_places
+from tests.simulation.consume.failures_harness import leader_of, letter_places
 
 alone = with_client(nodes=1, until_s=600)
 

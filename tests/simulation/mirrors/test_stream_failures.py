@@ -16,7 +16,7 @@ from tests.conformance.failing_streams import (
 )
 from tests.conformance.stream_readers import STREAM, TOPIC
 from tests.simulation.backup.harness import with_backups
-from tests.simulation.consume.test_stream_failures import letter_places
+from tests.simulation.consume.failures_harness import letter_places
 from tests.simulation.mirrors.harness import two_sites
 
 
