@@ -76,6 +76,15 @@ test("an invalid body is described by its original issues", async () => {
   await assert.rejects(decode('{"at": "2027-02-30T00:00:00Z"}', z.object({ at: z.date() })), InvalidBodyError);
 });
 
+test("a valid bigint or date is not blamed for another field", async () => {
+  const Invoice = z.object({ cents: z.bigint(), at: z.date(), lines: z.array(z.string()) });
+  await assert.rejects(decode('{"cents": 5, "at": "2027-01-10T00:00:00Z"}', Invoice), (error: Error) => {
+    assert.match(error.message, /lines: /);
+    assert.doesNotMatch(error.message, /cents|at: /);
+    return true;
+  });
+});
+
 test("a null value is valid only for a type that can be null", async () => {
   for (const type of ["bytes", "text", z.object({})] as const)
     await assert.rejects(decode(null, type), InvalidBodyError);

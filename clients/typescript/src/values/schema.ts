@@ -39,17 +39,27 @@ export async function validate(schema: StandardSchema, value: unknown): Promise<
   if (!result.issues) return result;
   const root = { value };
   // One part can have several issues, and must be converted only once.
-  const paths = new Map(result.issues.map(pathOf).map((path) => [JSON.stringify(path), path]));
+  const paths = new Map(result.issues.map((issue) => [keyOf(issue), pathOf(issue)]));
   const converted = [...paths.values()].filter((path) => convertPart(root, ["value", ...path]));
   if (converted.length === 0) return result;
-  return (await tryToValidate(schema, root.value)) ?? result;
+  const again = await validateGuess(schema, root.value);
+  if (!again?.issues) return again ?? result;
+  // The first issues describe the body as it is, but those that a conversion has resolved are no faults.
+  const unresolved = new Set(again.issues.map(keyOf));
+  const issues = result.issues.filter((issue) => unresolved.has(keyOf(issue)));
+  return issues.length > 0 ? { issues } : again;
 }
 
 /** @internal Returns the result for a value that is only a guess, or nothing if the schema rejects it in any way. */
 export async function tryToValidate(schema: StandardSchema, guess: unknown): Promise<Validation | undefined> {
+  const result = await validateGuess(schema, guess);
+  return result?.issues ? undefined : result;
+}
+
+/** A schema's own checks may throw for a type that they do not expect. */
+async function validateGuess(schema: StandardSchema, guess: unknown): Promise<Validation | undefined> {
   try {
-    const result = await schema["~standard"].validate(guess);
-    return result.issues ? undefined : result;
+    return await schema["~standard"].validate(guess);
   } catch {
     return undefined;
   }
@@ -63,6 +73,10 @@ export function describeIssues(issues: readonly Issue[]): string {
 
 function pathOf({ path = [] }: Issue): string[] {
   return Array.from(path, (segment) => String(typeof segment === "object" ? segment.key : segment));
+}
+
+function keyOf(issue: Issue): string {
+  return JSON.stringify(pathOf(issue));
 }
 
 /** Replaces the part at `path` by the other value that has the same JSON, and returns whether there is one. */
