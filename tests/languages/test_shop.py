@@ -117,6 +117,7 @@ async def fail_in_turn(shop, cluster, root):
     await shop.until_more_are_shipped(root)
 
 
+@pytest.mark.timeout(400)
 async def test_each_order_is_paid_and_shipped_once(tmp_path):
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context

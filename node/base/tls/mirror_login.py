@@ -9,7 +9,6 @@ import re
 import ssl
 from collections.abc import Iterator
 from dataclasses import replace
-from pathlib import Path
 from typing import NoReturn
 from urllib.parse import urlsplit
 
@@ -20,6 +19,7 @@ from quorumq.channel_security import ChannelSecurity, Presented
 from quorumq.http_proxy import is_loopback
 from quorumq.security_options import ConnectOptions
 from quorumq.tls_files import ClientTls
+from quorumq.trusted_cas import system_cas
 from quorumq.v1.mirrors_pb2 import MirrorConfig, MirrorSecrets
 
 _CLIENT_OPTION = re.compile(r"(\w+) \(QUORUMQ_\w+\)")
@@ -145,7 +145,7 @@ class SourceSecurity(ChannelSecurity):
             context.set_alpn_protocols(["h2"])
             pems = config.ca_pem, config.certificate_pem, secrets.key_pem
             ca, certificate, key = (pem.encode("ascii", "ignore") or None for pem in pems)
-            self._tls = ClientTls(ca or _system_authorities(), certificate, key, context)
+            self._tls = ClientTls(ca or system_cas().encode(), certificate, key, context)
 
     def material(self) -> ClientTls | None:
         return self._tls
@@ -153,12 +153,6 @@ class SourceSecurity(ChannelSecurity):
     def explain(self, failure: CallFailed, sent: Presented, *, was_accepted: bool) -> CallFailed:
         """The remedies of a client do not apply to a mirror."""
         return failure
-
-
-def _system_authorities() -> bytes | None:
-    """gRPC would otherwise use a bundle of its own."""
-    path = ssl.get_default_verify_paths().cafile
-    return Path(path).read_bytes() if path else None
 
 
 def in_mirror_terms(text: str) -> str:
