@@ -23,8 +23,8 @@ type validator interface{ Validate() error }
 // Decode converts the Value of a record. A []byte gets it as it is, a string as UTF-8, and any other type through the
 // client's [Codec]. Only a pointer, slice, map or interface can hold null.
 //
-// If the type has a method Validate() error, Decode calls it. That is the place to require fields, because a missing
-// one keeps its zero value. The error for a body that fails any of these steps is [ErrInvalidBody].
+// If the type has a method Validate() error, Decode calls it. The error for a body that fails any of these steps is
+// [ErrInvalidBody].
 func (c *Client) Decode[T any](body []byte) (T, error) {
 	var value, zero T
 	err := protect(func() error { return decodeBody(c.codec, body, reflect.ValueOf(&value).Elem()) })

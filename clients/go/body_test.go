@@ -15,12 +15,12 @@ import (
 )
 
 type order struct {
-	OrderID string
-	Cents   int64
-	Count   uint8
-	Weight  float64
+	OrderID string  `json:",omitzero"`
+	Cents   int64   `json:",omitzero"`
+	Count   uint8   `json:",omitzero"`
+	Weight  float64 `json:",omitzero"`
 	Note    *string
-	At      time.Time
+	At      time.Time `json:",omitzero"`
 	Extra   any
 	Raw     jsontext.Value
 }
@@ -88,8 +88,8 @@ func TestOnlyNullableTypesHoldNull(t *testing.T) {
 	is(t, decodingError[[]byte](nil), nil)
 }
 
-func TestValidateRequiresFields(t *testing.T) {
-	for _, err := range []error{decodingError[named]([]byte(`{}`)), decodingError[*named]([]byte(`{}`))} {
+func TestValidateRejectsValues(t *testing.T) {
+	for _, err := range []error{decodingError[named]([]byte(`{"name": ""}`)), decodingError[*named]([]byte(`{"name": ""}`))} {
 		is(t, err, ErrInvalidBody)
 		is(t, err, errNoName)
 	}

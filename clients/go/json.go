@@ -19,6 +19,7 @@ import (
 //
 //   - Names match regardless of case, dashes and underscores.
 //   - Only a pointer, slice, map or interface, or a type with its own UnmarshalJSON, accepts null.
+//   - A struct field is required, unless it is a pointer, slice, map or interface, or has omitzero or omitempty.
 //   - An integer that a float would round is an error. An interface gets it as an int64.
 //
 // Like the other libraries, it accepts 12.0 and 1e3 for an integer.
@@ -34,14 +35,14 @@ func (JSONCodec) Marshal(value any) ([]byte, error) { return json.Marshal(value)
 
 // Unmarshal implements [Codec]. It ignores unknown fields and a byte order mark.
 func (JSONCodec) Unmarshal(body []byte, target any) error {
-	err := json.Unmarshal(bytes.TrimPrefix(body, []byte("\ufeff")), target, unmarshalOptions)
+	err := unmarshalRequiringFields(bytes.TrimPrefix(body, []byte("\ufeff")), target)
 	if e, ok := errors.AsType[*json.SemanticError](err); ok && e.GoType != nil && lacksJSONForm(e.GoType) {
 		return invalid("JSON cannot be decoded into %T: %w", target, err)
 	}
 	return err
 }
 
-// unmarshalExactly sees every value first. It leaves the value to the default rules by returning ErrUnsupported.
+// unmarshalExactly checks null and numbers. It leaves other values to the default rules by returning ErrUnsupported.
 func unmarshalExactly(decoder *jsontext.Decoder, target any) error {
 	kind := decoder.PeekKind()
 	if kind != jsontext.KindNull && kind != jsontext.KindNumber || decodesItself(target) {

@@ -15,7 +15,7 @@ type Order struct {
 	Cents int64  `json:"cents"`
 }
 
-// Validate makes an incomplete order a dead letter.
+// Validate makes an order that cannot be paid a dead letter.
 func (o Order) Validate() error {
 	if o.ID == "" || o.Cents <= 0 {
 		return errors.New("an order needs an id and a positive amount of cents")

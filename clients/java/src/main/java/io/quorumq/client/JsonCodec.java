@@ -11,14 +11,19 @@ import tools.jackson.core.JsonParser;
 import tools.jackson.core.exc.StreamReadException;
 import tools.jackson.core.util.JsonGeneratorDelegate;
 import tools.jackson.core.util.JsonParserDelegate;
+import tools.jackson.databind.AnnotationIntrospector;
 import tools.jackson.databind.DeserializationFeature;
 import tools.jackson.databind.MapperFeature;
 import tools.jackson.databind.SerializationFeature;
 import tools.jackson.databind.cfg.CoercionAction;
 import tools.jackson.databind.cfg.CoercionInputShape;
 import tools.jackson.databind.cfg.EnumFeature;
+import tools.jackson.databind.cfg.MapperConfig;
 import tools.jackson.databind.cfg.MutableCoercionConfig;
 import tools.jackson.databind.exc.InvalidDefinitionException;
+import tools.jackson.databind.introspect.AnnotatedMember;
+import tools.jackson.databind.introspect.AnnotatedParameter;
+import tools.jackson.databind.introspect.NopAnnotationIntrospector;
 import tools.jackson.databind.json.JsonMapper;
 import tools.jackson.databind.type.LogicalType;
 
@@ -27,7 +32,8 @@ import tools.jackson.databind.type.LogicalType;
  *
  * <p>It is stricter than Jackson's defaults, so that no value arrives changed. It does not truncate
  * numbers or convert between numbers, booleans and strings, and it refuses NaN and infinity. Names
- * of fields match in any letter case.
+ * of fields match in any letter case. The primitive components of a record, and the primitive
+ * parameters of a creator, are required.
  */
 public final class JsonCodec implements ValueCodec {
   private static final char BYTE_ORDER_MARK = '\uFEFF';
@@ -47,7 +53,11 @@ public final class JsonCodec implements ValueCodec {
   private JsonCodec(JsonMapper.Builder builder) {
     mapper =
         builder
+            .annotationIntrospector(
+                AnnotationIntrospector.pair(
+                    new RequiredPrimitives(), builder.annotationIntrospector()))
             .enable(MapperFeature.ACCEPT_CASE_INSENSITIVE_PROPERTIES)
+            .enable(DeserializationFeature.FAIL_ON_NULL_FOR_PRIMITIVES)
             .enable(DeserializationFeature.FAIL_ON_TRAILING_TOKENS)
             .enable(SerializationFeature.FAIL_ON_EMPTY_BEANS)
             .enable(EnumFeature.FAIL_ON_NUMBERS_FOR_ENUMS)
@@ -90,6 +100,23 @@ public final class JsonCodec implements ValueCodec {
     } catch (JacksonException e) {
       String field = e.getPath().isEmpty() ? "" : ", at " + e.getPathReference();
       throw new IOException(e.getOriginalMessage() + field, e);
+    }
+  }
+
+  /**
+   * Requires the primitive parameters of constructors and creators, for which recent versions of
+   * Jackson pass 0 or false. A Kotlin parameter with a default stays optional, because modules are
+   * asked first.
+   */
+  private static final class RequiredPrimitives extends NopAnnotationIntrospector {
+    private static final long serialVersionUID = 1;
+
+    @Override
+    public Boolean hasRequiredMarker(MapperConfig<?> config, AnnotatedMember member) {
+      if (!(member instanceof AnnotatedParameter) || !member.getRawType().isPrimitive()) {
+        return null;
+      }
+      return config.getAnnotationIntrospector().findInjectableValue(config, member) == null;
     }
   }
 

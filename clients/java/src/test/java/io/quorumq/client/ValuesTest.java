@@ -7,6 +7,8 @@ import static org.junit.jupiter.api.Assertions.assertNull;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import com.fasterxml.jackson.annotation.JsonCreator;
+import com.fasterxml.jackson.annotation.JsonProperty;
 import java.math.BigDecimal;
 import java.time.Instant;
 import java.util.List;
@@ -21,6 +23,19 @@ class ValuesTest {
   record Order(String id, long cents) {}
 
   record Payment(Instant paidAt, BigDecimal amount) {}
+
+  static final class Price {
+    final long cents;
+
+    @JsonCreator
+    Price(@JsonProperty("cents") long cents) {
+      this.cents = cents;
+    }
+  }
+
+  static final class Settings {
+    public int retries = 3;
+  }
 
   /** Returns the record that a reader gets after this value was sent. */
   private static StoredRecord stored(Values values, Object value) {
@@ -83,6 +98,32 @@ class ValuesTest {
     StoredRecord record = stored("{\"id\": \"a\", \"cents\": 1.5}");
     var error = assertThrows(InvalidBodyException.class, () -> record.valueAs(Order.class));
     assertTrue(error.getMessage().contains("\"cents\""), error.getMessage());
+  }
+
+  @Test
+  void primitiveParametersAreRequired() {
+    record Basket(List<Order> orders) {}
+    String body = "{\"id\": \"a\", \"orders\": [{}]}";
+    for (Class<?> type : List.of(Order.class, Price.class, Basket.class)) {
+      var error = assertThrows(InvalidBodyException.class, () -> stored(body).valueAs(type));
+      assertTrue(error.getMessage().contains("'cents'"), error.getMessage());
+    }
+    assertEquals(0, stored("{\"cents\": 0}").valueAs(Price.class).cents);
+  }
+
+  @Test
+  void referencesAndFieldsOfBeansAreOptional() {
+    record Tip(String note, Long cents) {}
+    assertEquals(new Tip(null, null), stored("{}").valueAs(Tip.class));
+    assertEquals(3, stored("{}").valueAs(Settings.class).retries);
+  }
+
+  @Test
+  void aLenientMapperDoesNotInventZeros() {
+    Values values = new Values(new JsonCodec(JsonMapper.builderWithJackson2Defaults().build()));
+    for (String body : List.of("{}", "{\"cents\": null}")) {
+      assertThrows(InvalidBodyException.class, () -> stored(values, body).valueAs(Order.class));
+    }
   }
 
   @Test
