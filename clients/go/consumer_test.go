@@ -15,7 +15,7 @@ import (
 func offline(t *testing.T, config *pb.SubscriptionConfig, o ConsumerOptions) consumeStream {
 	is(t, o.resolve(), nil)
 	c := newConsumer("t", "s", o, config, slog.New(slog.DiscardHandler))
-	c.phase = running
+	c.phase, c.partitions = running, 2
 	return consumeStream{c}
 }
 
