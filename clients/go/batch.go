@@ -77,15 +77,14 @@ type batch struct {
 	pinned    map[int]bool // The indexes of the records whose partition overrides their hash.
 	isSealed  bool
 
-	sequence      uint64
-	isInFlight    bool
-	isInDoubt     bool   // An earlier attempt may have stored it, or may still do so.
-	mayHavePassed bool   // It is in doubt for another reason than cuts.
-	cuts          int    // Counts the attempts that may have ended at a proxy's body limit.
-	isStale       bool   // The last attempt ended with STALE_PARTITIONS.
-	wasFirst      bool   // All earlier batches were acknowledged when it was last sent.
-	hasFailed     bool   // An attempt has failed since it was numbered.
-	rejection     *Error // The reason why it will never be accepted as it is.
+	sequence   uint64
+	isInFlight bool
+	isInDoubt  bool   // An earlier attempt may have stored it, or may still do so.
+	wasCut     bool   // An attempt may have ended at a proxy's body limit.
+	isStale    bool   // The last attempt ended with STALE_PARTITIONS.
+	wasFirst   bool   // All earlier batches were acknowledged when it was last sent.
+	hasFailed  bool   // An attempt has failed since it was numbered.
+	rejection  *Error // The reason why it will never be accepted as it is.
 
 	// Either reply, err, or pieces and places are set before done is closed.
 	done       chan struct{}

@@ -148,11 +148,8 @@ func (s *produceStream) ended(err *Error) {
 	written := s.lastID - uint64(len(s.outbox))
 	for _, id := range slices.Sorted(maps.Keys(s.pending)) {
 		own, sent := *err, s.pending[id]
-		if err.isCut() {
-			sent.batch.cuts++
-		}
-		if s.isSingle && sent.batch.cuts >= cutsMax && http413.MatchString(err.Message) {
-			sent.queue.neverPasses(sent.batch)
+		sent.batch.wasCut = sent.batch.wasCut || err.isCut()
+		if s.isSingle && http413.MatchString(err.Message) { // This says nothing about earlier attempts.
 			own = *errRequestTooLarge().at("%s", s.node.address)
 		}
 		if id > written && !own.OutcomeKnown {

@@ -9,8 +9,8 @@ import (
 // the limit with the status 413, or with a reset once the node has replied. gRPC reports both only as text.
 var http413 = regexp.MustCompile(`(?i)http.*status\D*413\b`)
 
-// cutsMax is how often a batch is cut off before the status 413 counts as a verdict on it.
-const cutsMax = 3
+// passingBytes is the size of a batch that is expected to pass any proxy.
+const passingBytes = 60_000
 
 // isCut reports whether a proxy's body limit may be what ended a stream.
 func (e *Error) isCut() bool {

@@ -121,13 +121,13 @@ func (p *Producer) request(q *sendQueue, b *batch) *pb.ProduceRequest {
 }
 
 // streamFor returns the stream to the partition's leader, or to any node while the leader is unknown or unreachable.
-// It returns nil while that stream is connecting, or while replies are due on another. A batch that was cut off gets a
-// stream of its own, so that a proxy's body limit applies to it alone.
+// It returns nil while that stream is connecting, or while replies are due on another. A batch that was cut off, or is
+// larger than any before, gets a stream of its own. There, a proxy's status 413 proves that the attempt stored nothing.
 func (p *Producer) streamFor(q *sendQueue, b *batch) *produceStream {
 	leader := p.leaders[q.partition]
 	n := p.client.cluster.healthy(leader.GetClientEndpoint())
 	if q.inFlight > 0 {
-		if q.stream.isSingle || n != nil && n != q.stream.node {
+		if q.stream.isSingle || q.goesAlone(b) || n != nil && n != q.stream.node {
 			return nil
 		}
 		return q.stream
@@ -135,7 +135,7 @@ func (p *Producer) streamFor(q *sendQueue, b *batch) *produceStream {
 	if n == nil {
 		n = p.client.cluster.pick()
 	}
-	if b.cuts > 0 {
+	if q.goesAlone(b) {
 		q.stream, q.leaderEpoch = p.startStream(n, true), leader.GetLeaderEpoch()
 		return q.stream
 	}

@@ -67,7 +67,6 @@ func (p *Producer) redistribute(b *batch, source *sendQueue) {
 		if pieces[q] == nil {
 			pieces[q] = b.newPiece()
 			pieces[q].isInDoubt = b.isInDoubt && q == source
-			pieces[q].mayHavePassed = pieces[q].isInDoubt
 			p.enqueue(q, pieces[q])
 		}
 		b.moveNext(framed, pieces[q])

@@ -81,6 +81,8 @@ type sendQueue struct {
 	numbered int      // The number of leading batches that have been sent.
 	inFlight int
 
+	largestStored int // The size of the largest acknowledged batch.
+
 	firstLoss *Error // Why the first batch was rejected for good or timed out.
 
 	failures     int // Counts consecutive failures.
@@ -92,7 +94,7 @@ type sendQueue struct {
 	stream      *produceStream // It carries all batches in flight, because on two streams they could be reordered.
 	leaderEpoch uint64         // The epoch that was known when the stream was chosen.
 	isActive    bool           // The producer lists it among the queues with batches.
-	isExpired   bool           // The partition has forgotten the identity, and a new one is awaited.
+	isExpired   bool           // The identity is of no more use in this partition, and a new one is awaited.
 }
 
 // open returns the batch that still accepts records, or nil.
@@ -158,6 +160,7 @@ func (q *sendQueue) answered(b *batch, reply *pb.ProduceResponse, now time.Time)
 	b.isInFlight = false
 	q.inFlight--
 	q.failures, q.cause, q.waitingSince = 0, nil, now
+	q.largestStored = max(q.largestStored, len(b.list))
 	q.finish(b, reply, nil)
 	return nil
 }
@@ -166,7 +169,6 @@ func (q *sendQueue) answered(b *batch, reply *pb.ProduceResponse, now time.Time)
 func (q *sendQueue) failed(b *batch, err *Error, now time.Time) {
 	b.isInFlight, b.hasFailed = false, true
 	b.isInDoubt = b.isInDoubt || !err.OutcomeKnown
-	b.mayHavePassed = b.mayHavePassed || !err.OutcomeKnown && !err.isCut()
 	q.inFlight--
 	q.waitingSince = now
 	switch {
@@ -185,14 +187,9 @@ func (q *sendQueue) failed(b *batch, err *Error, now time.Time) {
 	}
 }
 
-// neverPasses notes that the oldest batch exceeds a proxy's body limit by itself. The streams that were cut then ended
-// within or before that batch, so they stored neither it nor those behind it.
-func (q *sendQueue) neverPasses(b *batch) {
-	if b == q.batches[0] && !b.mayHavePassed {
-		for _, unstored := range q.batches {
-			unstored.isInDoubt = unstored.mayHavePassed
-		}
-	}
+// goesAlone reports whether a proxy's body limit may be too low for the batch.
+func (q *sendQueue) goesAlone(b *batch) bool {
+	return b.wasCut || len(b.list) > max(passingBytes, q.largestStored)
 }
 
 // finish resolves a batch that is not in flight, and removes it.
@@ -219,7 +216,7 @@ func (q *sendQueue) noteStale(b *batch, results []*pb.ProduceResult) {
 	b.isInDoubt, b.isStale = false, true
 	for i, result := range results {
 		if result.Error == nil {
-			b.isInDoubt, b.mayHavePassed = true, true
+			b.isInDoubt = true
 			b.pin(i)
 		}
 	}
@@ -247,6 +244,10 @@ func (q *sendQueue) handleRejections(topic *pb.TopicMetadata, canRenew bool) *Er
 		b := q.batches[0]
 		err := b.rejection
 		switch {
+		case err.Reason == "REQUEST_TOO_LARGE" && b.isInDoubt && q.identity != nil && q.numbered == 1 && canRenew:
+			// Its sequences can be neither used again nor skipped, but no other batch depends on them.
+			q.finish(b, nil, rejectedInDoubt(err, true))
+			q.isExpired = true
 		case !q.takeBack():
 			return rejectedInDoubt(err, b.isInDoubt)
 		case err.Reason == "PRODUCER_EXPIRED" && canRenew:

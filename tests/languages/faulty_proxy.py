@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from enum import Enum
+from math import inf
 
 import grpc
 import hpack
@@ -40,6 +42,8 @@ class FaultyProxy:
     def __init__(self, node: str) -> None:
         self.node = node
         self.faults: dict[_Call, Fault] = {}
+        self.body_limits: dict[_Call, int] = {}
+        self.next_body_limits: dict[_Call, int] = {}
         self.connections: list[_Connection] = []
 
     def fail_next(self, language: str, method: str, fault: Fault) -> None:
@@ -49,6 +53,10 @@ class FaultyProxy:
         for connection in self.connections:
             for stream_id in [number for number, one in connection.calls.items() if one == call]:
                 connection.end(stream_id, ErrorCodes.CANCEL)
+
+    def limit_at_next_answer(self, language: str, method: str, body_bytes_max: int) -> None:
+        """Replaces the method's next answer by a reset, and from then on enforces a body limit."""
+        self.next_body_limits[_Call(language, method)] = body_bytes_max
 
     def has_faults_for(self, language: str) -> bool:
         return any(call.language == language for call in self.faults)
@@ -80,7 +88,7 @@ class _Connection:
         self._proxy, self._client, self._node = proxy, client, node
         self._decoder = hpack.Decoder()
         self._decoder.max_allowed_table_size = 1 << 20
-        self._unread: set[int] = set()  # the streams that have had no request yet
+        self._body_bytes: Counter[int] = Counter()  # by stream id
 
     async def upload(self, reader) -> None:
         with suppress(OSError, EOFError):
@@ -89,11 +97,8 @@ class _Connection:
                 frame, raw = await _read_frame(reader)
                 if isinstance(frame, HeadersFrame):
                     self._begin(frame)
-                elif isinstance(frame, DataFrame) and frame.stream_id in self._unread:
-                    self._unread.remove(frame.stream_id)
-                    call = self.calls.get(frame.stream_id)
-                    if (fault := self._proxy.faults.pop(call, None)) is not None:
-                        self.end(frame.stream_id, fault)
+                elif isinstance(frame, DataFrame) and frame.stream_id in self.calls:
+                    self._check_request(frame)
                 elif isinstance(frame, RstStreamFrame):
                     self.calls.pop(frame.stream_id, None)
                 self._node.write(raw)
@@ -103,6 +108,10 @@ class _Connection:
         with suppress(OSError, EOFError):
             while True:
                 frame, raw = await _read_frame(reader)
+                call = self.calls.get(frame.stream_id)
+                if isinstance(frame, DataFrame) and call in self._proxy.next_body_limits:
+                    self._proxy.body_limits[call] = self._proxy.next_body_limits.pop(call)
+                    self.end(frame.stream_id, ErrorCodes.INTERNAL_ERROR)
                 is_headers = isinstance(frame, HeadersFrame)
                 if is_headers or not frame.stream_id or frame.stream_id in self.calls:
                     self._client.write(raw)
@@ -125,7 +134,14 @@ class _Connection:
         headers = dict(self._decoder.decode(frame.data))
         (language,) = (one for one, agent in _USER_AGENTS.items() if agent in headers["user-agent"])
         self.calls[frame.stream_id] = _Call(language, headers[":path"].rpartition("/")[2])
-        self._unread.add(frame.stream_id)
+
+    def _check_request(self, frame: DataFrame) -> None:
+        call, is_first = self.calls[frame.stream_id], frame.stream_id not in self._body_bytes
+        self._body_bytes[frame.stream_id] += len(frame.data)
+        if is_first and call in self._proxy.faults:
+            self.end(frame.stream_id, self._proxy.faults.pop(call))
+        elif self._body_bytes[frame.stream_id] > self._proxy.body_limits.get(call, inf):
+            self.end(frame.stream_id, 413)
 
     def _close(self) -> None:
         self._client.transport.abort()

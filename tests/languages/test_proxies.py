@@ -143,12 +143,19 @@ async def test_libraries_make_progress_behind_a_body_limit(libraries, hidden_nod
         await store(producer, numbered(1, first=4))
         assert numbers(await read(reader, 5)) == list(range(5))
 
-    async def large_batches_and_settlements(library):
+    async def large_batches(library):
+        library.topic += "-split"
+        await library.connect()
+        await library.create_topic()
+        await library.produce(padded(10, 20_000), linger_ms=1_000, batch_bytes_max=120_000)
+        assert numbers(await library.read_all()) == list(range(10))
+
+    async def settlements(library):
         library.topic += "-jobs"
         await library.connect()
         await library.create_topic()
         await library.subscribe()
-        await library.produce(padded(10, 1_000), linger_ms=1_000, batch_bytes_max=6_000)
+        await library.produce(padded(10, 1_000), batch_bytes_max=2_500)
         consumer = await library.consumer()
         for number in range(10):
             record = await receive(consumer)
@@ -164,7 +171,26 @@ async def test_libraries_make_progress_behind_a_body_limit(libraries, hidden_nod
             await in_parallel(libraries, Library.close)
 
     await run("", large_records, a_record_that_never_passes)
-    await run("client_max_body_size 4k;", large_batches_and_settlements)
+    await run("client_max_body_size 64k;", large_batches)
+    await run("client_max_body_size 4k;", settlements)
+
+
+@pytest.mark.parametrize("count", [1, 3])
+async def test_a_body_limit_says_nothing_about_earlier_attempts(libraries, hidden_node, count):
+    """The batch is stored, but its answer is lost and no repeat passes."""
+
+    async def scenario(library):
+        await library.create_topic()
+        producer = await library.open("producer", linger_ms=200, batch_bytes_max=400_000)
+        proxy.limit_at_next_answer(library.language, "ProduceStream", 70_000)
+        results = await send(producer, padded(count, 120_000 // count))
+        await store(producer, numbered(1, first=count))
+        assert numbers(await library.read_all()) == list(range(count + 1))
+        assert [result["error"]["outcome_known"] for result in results] == [False] * count
+        await library.close()
+
+    async with faulty_proxy(*hidden_node) as proxy:
+        await in_parallel(libraries, scenario)
 
 
 def manuals_configuration(cluster, public, address):

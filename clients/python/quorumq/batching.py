@@ -31,6 +31,7 @@ from quorumq.v1 import messaging_pb2, records_pb2
 RECORDS_MAX = 100_000  # in a batch, by the contract
 # This library's limit for a batch with dedup ids. Nodes accept RECORDS_MAX with or without them.
 DEDUP_RECORDS_MAX = 1_000
+PASSING_BYTES = 60_000  # A batch of this size is expected to pass any proxy.
 
 
 class BatchState(Enum):
@@ -58,7 +59,6 @@ class Batch:
         "body",
         "count",
         "created_at",
-        "cuts",
         "duplicate",
         "error",
         "error_read",
@@ -68,7 +68,6 @@ class Batch:
         "is_open",
         "is_stale",
         "key_hashes",
-        "may_have_passed",
         "parts",
         "pieces",
         "pinned",
@@ -81,6 +80,7 @@ class Batch:
         "size",
         "state",
         "waiters",
+        "was_cut",
         "was_first",
     )
 
@@ -99,8 +99,7 @@ class Batch:
         self.attempt = 0  # of sending; tells late answers from the awaited one
         self.sent_at = 0.0
         self.in_doubt = False  # some attempt may have stored it, or may yet
-        self.cuts = 0  # attempts that may have ended at a proxy's body limit
-        self.may_have_passed = False  # it is in doubt for another reason than those
+        self.was_cut = False  # an attempt may have ended at a proxy's body limit
         self.is_stale = False  # the last attempt ended with STALE_PARTITIONS
         self.was_first = False  # when it was sent last, all before it was acknowledged
         self.refusals = 0  # for backoff
@@ -129,11 +128,6 @@ class Batch:
         return self.base_offset >= 0 or (
             bool(self.pieces) and all(piece.is_stored for piece in self.pieces)
         )
-
-    def note_doubt(self, *, is_cut: bool = False) -> None:
-        """An attempt has ended with an unknown outcome."""
-        self.in_doubt = True
-        self.may_have_passed |= not is_cut
 
     def seal(self, *, compress: bool) -> None:
         """Take no more records; build the RecordBatch."""
@@ -188,7 +182,7 @@ class Batch:
             if has_key:
                 pieces[queue].key_hashes.append(crc32(record.key))
         if self.queue in pieces:
-            pieces[self.queue].in_doubt = pieces[self.queue].may_have_passed = self.in_doubt
+            pieces[self.queue].in_doubt = self.in_doubt
         self.pieces = list(pieces.values())
         return self._seal_pieces(compress=compress)
 
@@ -350,6 +344,7 @@ class PartitionQueue:
         self.outstanding: deque[Batch] = deque()  # SENT and WAITING, in order of sequence
         self.sent = 0  # how many of them are SENT, all on `link`
         self.link: Link | None = None
+        self.passing_bytes = PASSING_BYTES  # or the size of the largest acknowledged batch
         self.leader_epoch = 0  # what was known when `link` was chosen
         self.retry_at = 0.0  # loop time; nothing is sent before
         self.trouble = ""  # why the last attempt failed, "" if it did not
@@ -394,20 +389,16 @@ class PartitionQueue:
         stored = {index for index, result in enumerate(results) if not result.HasField("error")}
         stale.pinned |= stored
         stale.in_doubt, stale.is_stale = bool(stored), True
-        stale.may_have_passed |= bool(stored)
 
-    def never_passes(self, batch: Batch) -> None:
-        """The oldest batch exceeds a proxy's body limit by itself. The streams that were cut then
-        ended within or before that batch, so they stored neither it nor those behind it."""
-        if batch is self.outstanding[0] and not batch.may_have_passed:
-            for unstored in self.outstanding:
-                unstored.in_doubt &= unstored.may_have_passed
-
-    def next_was_cut(self) -> bool:
-        """Returns whether the batch to send next has been cut off before."""
-        if len(self.outstanding) == self.sent:
-            return bool(self.sealed and self.sealed[0].cuts)
-        return next(b for b in self.outstanding if b.state is BatchState.WAITING).cuts > 0
+    def next_goes_alone(self) -> bool:
+        """Returns whether a proxy's body limit may be too low for the batch to send next."""
+        if len(self.outstanding) > self.sent:
+            batch = next(b for b in self.outstanding if b.state is BatchState.WAITING)
+        elif (first := self.sealed[0] if self.sealed else self.open) is not None:
+            batch = first
+        else:
+            return False
+        return batch.was_cut or batch.size > self.passing_bytes
 
     def take_all(self, *, compress: bool) -> list[Batch]:
         """Empties a queue that has nothing in flight or in doubt, and frees its sequences."""

@@ -7,8 +7,8 @@ linger is over, when an answer came or a link broke, and by timers. Rules:
   before anything new. A node refuses what comes out of order, so nothing overtakes.
 - A link that broke: its batches go to another node at once, for any node forwards, and holds a
   request while there is no leader.
-- A batch whose link was cut is sent again on a link of its own, so that a proxy's body limit
-  applies to it alone.
+- A batch whose link was cut, or that is larger than any before, gets a link of its own. There, a
+  proxy's status 413 proves that this attempt stored nothing. It says nothing about earlier ones.
 - A batch keeps its sequence while a copy of it may be stored (see PartitionQueue); a producer whose
   identity no longer works stops, rather than number its batches anew.
 - A batch that no node will ever take, and that is certainly not stored, fails alone, or is cut if
@@ -63,7 +63,6 @@ OPEN_S_MAX = 1.0  # a batch takes records, for all of them have the time limit o
 STALLED_S = 1.0  # unanswered so long: ask who leads
 SILENT_S = 15.0  # above the 10 s that a node holds a request: it hangs
 DRAINING_AVOIDED_S = 1.0
-CUTS_MAX = 3  # of a batch, before a proxy's status 413 counts as a verdict on it
 # What is refused so is refused whatever the batch holds.
 _OF_THE_PRODUCER = (ProducerFailed, TopicReplaced, NotFound)
 _TOO_LARGE = ("RECORD_TOO_LARGE", "BATCH_TOO_LARGE", "REQUEST_TOO_LARGE")
@@ -219,7 +218,7 @@ class Delivery:
     def _link_of(self, queue: PartitionQueue, now: float) -> Link | None:
         """Where the partition's next batch goes. None: first the answers that are under way must
         come, or no node can be asked yet."""
-        link, needs_own = queue.link, queue.next_was_cut()
+        link, needs_own = queue.link, queue.next_goes_alone()
         if needs_own or (link is not None and link.is_single):
             if queue.sent:
                 return None
@@ -272,7 +271,7 @@ class Delivery:
             if not (answer.results or answer.HasField("error")):
                 self._stored(batch, answer)
             elif awaited and queue.repeatable and (missing := _unfinished(answer)) is not None:
-                batch.note_doubt()
+                batch.in_doubt = True
                 self._retry(batch, missing)
             elif awaited and (stale := _stale_error(answer)) is not None:
                 queue.note_stale(batch, answer.results)
@@ -294,6 +293,7 @@ class Delivery:
         if batch.state is BatchState.SENT:
             self._in_flight -= not queue.is_stuck
         queue.remove(batch)
+        queue.passing_bytes = max(queue.passing_bytes, batch.size)
         queue.trouble = ""
         if queue.is_stuck:
             queue.is_stuck = False
@@ -306,20 +306,31 @@ class Delivery:
         if link is not None and link.cause is not None and self._declined(batch, link, link.cause):
             return
         batch.queue.trouble = str(error)
-        batch.cuts += is_cut(error)
-        if not error.outcome_known:
-            batch.note_doubt(is_cut=is_cut(error))
+        batch.was_cut |= is_cut(error)
         was_alone = link is not None and link.is_single
-        if was_alone and batch.cuts >= CUTS_MAX and (verdict := too_large_for_proxy(error.message)):
-            batch.queue.never_passes(batch)
-            self._refused(batch, verdict)
-        elif batch.in_doubt and not batch.queue.repeatable:
+        if was_alone and (verdict := too_large_for_proxy(error.message)):
+            self._too_large(batch, verdict)
+            return
+        batch.in_doubt |= not error.outcome_known
+        if batch.in_doubt and not batch.queue.repeatable:
             self._fail(batch, error)
         else:
             if link is not None and was_alone:  # A shared link tells its node itself.
                 self._connection.node(link.endpoint).failed()
             self._wait(batch)
         self._connection.refresh_soon(self._route)
+
+    def _too_large(self, batch: Batch, error: QuorumqError) -> None:
+        """If an earlier attempt may be stored, the batch's sequences can be neither used again nor
+        skipped. With nothing sent behind it, the queue can continue under a new identity."""
+        queue = batch.queue
+        is_blocked = batch.in_doubt and queue.identity is not None
+        if is_blocked and len(queue.outstanding) == 1 and self._renewal is not None:
+            self._fail(batch, error)
+            queue.retry_at = inf
+            self._renewal.renew(queue, partial(self._resume, queue, inf))
+        else:
+            self._refused(batch, error)
 
     def _declined(self, batch: Batch, link: Link, cause: QuorumqError) -> bool:
         """Handles a stream that a node ended on purpose, after answering all that it had accepted.
@@ -360,7 +371,7 @@ class Delivery:
             self._wait(batch)
             return
         if not error.outcome_known:
-            batch.note_doubt()
+            batch.in_doubt = True
         if error.retriable and (queue.repeatable or not batch.in_doubt):
             self._retry(batch, error)
         elif not batch.in_doubt and (
@@ -529,7 +540,7 @@ class Delivery:
             # harmless, for sequences say what they are.
             for batch in queue.outstanding:
                 if batch.state is BatchState.SENT:
-                    batch.note_doubt()
+                    batch.in_doubt = True
                     self._wait(batch)
             queue.link = None
         else:

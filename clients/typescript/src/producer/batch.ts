@@ -36,10 +36,8 @@ export class Batch {
   sentAt: number | undefined;
   /** Whether an attempt may have stored it, or still may. */
   inDoubt = false;
-  /** Counts the attempts that may have ended at a proxy's body limit. */
-  cuts = 0;
-  /** Whether it is in doubt for another reason than those. */
-  mayHavePassed = false;
+  /** Whether an attempt may have ended at a proxy's body limit. */
+  wasCut = false;
   /** Whether the last attempt ended with STALE_PARTITIONS. */
   isStale = false;
   /** Whether all earlier batches were acknowledged when it was last sent. */
@@ -165,7 +163,6 @@ export class Batch {
       return Object.assign(piece, {
         size: piece.#bytes.length,
         inDoubt: this.inDoubt && piece.partition === this.partition,
-        mayHavePassed: this.inDoubt && piece.partition === this.partition,
       });
     });
     this.#bytes = EMPTY;

@@ -7,6 +7,8 @@ import type { Batch } from "./batch.js";
 
 /** A partition remembers the offsets of this many batches of a producer, for answering repeats. */
 const REMEMBERED_BATCHES = 64;
+/** The size of a batch that is expected to pass any proxy. */
+const PASSING_BYTES = 60_000;
 
 /** The identity under which a partition checks sequences. */
 export interface Identity {
@@ -43,6 +45,7 @@ export class PartitionQueue {
   firstLoss: QuorumqError | undefined;
   #state: "sending" | "rewinding" | "renewing" = "sending";
   #nextOrdinal = 0;
+  #passingBytes = PASSING_BYTES;
 
   constructor(
     readonly partition: number,
@@ -73,9 +76,10 @@ export class PartitionQueue {
     return next !== undefined && (next.sequence !== undefined || !isTooFarAhead);
   }
 
-  /** Whether the batch to send next has been cut off before. */
-  get nextWasCut(): boolean {
-    return !!this.batches[this.inFlight]?.cuts;
+  /** Whether a proxy's body limit may be too low for the batch to send next. */
+  get nextGoesAlone(): boolean {
+    const next = this.batches[this.inFlight] ?? this.open;
+    return !!next && (next.wasCut || next.size > this.#passingBytes);
   }
 
   seal(): void {
@@ -122,6 +126,7 @@ export class PartitionQueue {
     this.inFlight--;
     this.lastError = undefined;
     this.batches.splice(this.batches.indexOf(batch), 1);
+    this.#passingBytes = Math.max(this.#passingBytes, batch.size);
     batch.finish(response);
     return undefined;
   }
@@ -130,8 +135,7 @@ export class PartitionQueue {
   failed(batch: Batch, error: QuorumqError): QuorumqError | undefined {
     this.#rewind(batch);
     batch.inDoubt ||= !error.outcomeKnown;
-    if (isCut(error)) batch.cuts++;
-    else batch.mayHavePassed ||= !error.outcomeKnown;
+    batch.wasCut ||= isCut(error);
     this.lastError = error;
     if (isTransient(error)) return error;
     batch.rejection = error;
@@ -139,18 +143,8 @@ export class PartitionQueue {
   }
 
   /**
-   * Rejects a batch that exceeds a proxy's body limit by itself. If it is the oldest, the streams that were cut ended
-   * within or before it, so they stored neither it nor those behind it.
-   */
-  neverPasses(batch: Batch, error: QuorumqError): void {
-    batch.rejection = error;
-    if (batch !== this.batches[0] || batch.mayHavePassed) return;
-    for (const unstored of this.batches) unstored.inDoubt &&= unstored.mayHavePassed;
-  }
-
-  /**
-   * Prepares to send again after a failure. Returns a rejection that the queue cannot deal with by itself:
-   * PRODUCER_EXPIRED if `renew` would help, and otherwise the reason to stop the producer.
+   * Prepares to send again after a failure. Returns a rejection that the queue cannot deal with by itself. It
+   * stops the producer unless `renew` helps.
    */
   recover(limits: Limits): { error: QuorumqError; isRenewable: boolean } | undefined {
     if (this.#state !== "rewinding" || this.inFlight > 0) return undefined;
@@ -159,6 +153,13 @@ export class PartitionQueue {
     const error = batch?.rejection;
     if (batch && error) {
       const canRenumber = this.#takeBackSequences();
+      if (!canRenumber && error.reason === "REQUEST_TOO_LARGE" && this.batches[1]?.sequence === undefined) {
+        // Its sequences can be neither used again nor skipped, but no other batch depends on them.
+        this.batches.shift();
+        batch.finish(amend(error, { outcomeKnown: false }));
+        this.#state = "renewing";
+        return { error, isRenewable: true };
+      }
       if (!canRenumber || concernsProducer(error)) {
         const isRenewable = canRenumber && error.reason === "PRODUCER_EXPIRED";
         if (isRenewable) this.#state = "renewing";
@@ -221,7 +222,6 @@ export class PartitionQueue {
     if (this.identity) for (const later of this.batches.slice(this.batches.indexOf(batch))) later.inDoubt = false;
     for (const [index, result] of results.entries()) if (!result.error) batch.pin(index);
     batch.inDoubt = results.some((result) => !result.error);
-    batch.mayHavePassed ||= batch.inDoubt;
     batch.isStale = true;
     return (this.lastError = fromMessage(error));
   }

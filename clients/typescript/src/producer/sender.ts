@@ -20,8 +20,6 @@ const OPEN_MS_MAX = 1000;
 const STALLED_MS = 1000;
 /** This exceeds the 10 s for which a node holds a request while there is no leader. */
 const UNANSWERED_MS_MAX = 15_000;
-/** How often a batch is cut off before a proxy's status 413 counts as a verdict on it. */
-const CUTS_MAX = 3;
 
 /** How the batches of a queue are being sent. All its attempts use one link, so that they cannot overtake. */
 interface Flow {
@@ -177,7 +175,7 @@ export class Sender {
     return true;
   }
 
-  /** Replaces an identity that a partition has forgotten. If that fails, the next rejection causes another try. */
+  /** Replaces the identity of a queue. If that fails, the next rejection causes another try. */
   async #renew(flow: Flow, openIdentity: () => Promise<Identity>): Promise<void> {
     this.#newIdentity ??= openIdentity().catch(() => undefined);
     flow.queue.renew(await this.#newIdentity);
@@ -188,12 +186,13 @@ export class Sender {
 
   /**
    * Returns the link for the next batch, or nothing if the queue has to wait for responses or a connection. A batch that
-   * was cut off gets a link of its own, so that a proxy's body limit applies to it alone.
+   * was cut off, or is larger than any before, gets a link of its own. There, a proxy's status 413 proves that the
+   * attempt stored nothing.
    */
   #linkFor(flow: Flow): Link | undefined {
     const leader = this.route.leader(flow.queue.partition);
     const node = this.cluster.pick(leader?.clientEndpoint);
-    const isSingle = flow.queue.nextWasCut;
+    const isSingle = flow.queue.nextGoesAlone;
     if (flow.queue.inFlight > 0) {
       const hasBetterNode = node !== flow.link?.node && node.endpoint === leader?.clientEndpoint;
       return hasBetterNode || isSingle || flow.link?.isSingle ? undefined : flow.link;
@@ -264,10 +263,9 @@ export class Sender {
     // Only a stream that a node refuses outright is a verdict on the batches. Otherwise a new stream decides.
     const retriable = error.retriable || !error.outcomeKnown || error.reason === "UNAUTHENTICATED";
     const isNodeFault = node.failed(error);
+    const verdict = isSingle ? tooLargeForProxy(error.message) : undefined; // It says nothing about earlier attempts.
     for (const [flow, batch] of unanswered) {
-      if (flow.queue.failed(batch, amend(error, { retriable })) && !isNodeFault) this.#backOff(flow, error);
-      const verdict = isSingle && batch.cuts >= CUTS_MAX && tooLargeForProxy(error.message);
-      if (verdict) flow.queue.neverPasses(batch, verdict);
+      if (flow.queue.failed(batch, verdict ?? amend(error, { retriable })) && !isNodeFault) this.#backOff(flow, error);
     }
     if (isNodeFault && unanswered.length > 0) this.cluster.refresh(this.route);
     this.wake();

@@ -43,11 +43,8 @@ final class Batch {
   /** Whether some attempt may have stored the batch, or may yet. */
   boolean inDoubt;
 
-  /** Counts the attempts that may have ended at a proxy's body limit. */
-  int cuts;
-
-  /** Whether it is in doubt for another reason than those. */
-  boolean mayHavePassed;
+  /** Whether an attempt may have ended at a proxy's body limit. */
+  boolean wasCut;
 
   /** Whether the last attempt ended with STALE_PARTITIONS. */
   boolean stale;
@@ -212,7 +209,6 @@ final class Batch {
       System.arraycopy(bytes, start, piece.bytes, piece.size, end - start);
       piece.size += end - start;
       piece.inDoubt = inDoubt && target == partition;
-      piece.mayHavePassed = piece.inDoubt;
       piece.pinned.set(piece.count++, pinned.get(index));
       piece.futures.add(all.get(index));
       start = end;

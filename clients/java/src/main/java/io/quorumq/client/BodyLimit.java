@@ -8,8 +8,8 @@ import java.util.regex.Pattern;
  * reports both only as text.
  */
 final class BodyLimit {
-  /** How often a batch is cut off before the status 413 counts as a verdict on it. */
-  static final int CUTS_MAX = 3;
+  /** The size of a batch that is expected to pass any proxy. */
+  static final int PASSING_BYTES = 60_000;
 
   private static final Pattern HTTP_413 = Pattern.compile("(?i)http.*status\\D*413\\b");
 

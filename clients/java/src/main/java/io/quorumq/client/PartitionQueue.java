@@ -30,6 +30,7 @@ final class PartitionQueue {
   private Batch open;
   private long openDueAt;
   private int inFlight;
+  private int passingBytes = BodyLimit.PASSING_BYTES;
   private boolean draining;
   private QuorumqException firstLoss;
 
@@ -151,6 +152,7 @@ final class PartitionQueue {
   void stored(Batch batch, ProduceResponse response) {
     inFlight--;
     sent.remove(batch);
+    passingBytes = Math.max(passingBytes, batch.size());
     buffer.stored(batch, response);
   }
 
@@ -158,33 +160,19 @@ final class PartitionQueue {
   void retry(Batch batch, boolean mayBeStored) {
     batch.inFlight = false;
     batch.inDoubt |= mayBeStored;
-    batch.mayHavePassed |= mayBeStored;
     inFlight--;
     draining = true;
   }
 
-  /** Ends an attempt whose stream a proxy's body limit may have cut. */
-  void cut(Batch batch) {
-    retry(batch, false);
-    batch.inDoubt = true;
-    batch.cuts++;
+  /** Returns whether a proxy's body limit may be too low for the batch that is due. */
+  boolean nextGoesAlone() {
+    Batch next = inFlight < sent.size() ? firstWaiting() : sealed.isEmpty() ? open : sealed.peek();
+    return next.wasCut || next.size() > passingBytes;
   }
 
-  /** Returns whether the batch that is due has been cut off before. */
-  boolean nextWasCut() {
-    Batch next = inFlight < sent.size() ? firstWaiting() : sealed.peek();
-    return next != null && next.cuts > 0;
-  }
-
-  /**
-   * Rejects a batch that exceeds a proxy's body limit by itself. If it is the oldest, the streams
-   * that were cut ended within or before it, so they stored neither it nor those behind it.
-   */
-  void neverPasses(Batch batch, QuorumqException error) {
-    batch.rejection = error;
-    if (batch == sent.getFirst() && !batch.mayHavePassed) {
-      sent.forEach(unstored -> unstored.inDoubt &= unstored.mayHavePassed);
-    }
+  /** Returns whether only one batch has sequences, and may be stored under them. */
+  boolean isBlockedByOneBatch() {
+    return identity != null && sent.size() == 1 && sent.getFirst().inDoubt;
   }
 
   /**
@@ -202,7 +190,6 @@ final class PartitionQueue {
     for (int index = 0; index < response.getResultsCount(); index++) {
       if (!response.getResults(index).hasError()) {
         batch.inDoubt = true;
-        batch.mayHavePassed = true;
         batch.pinned.set(index);
       }
     }
@@ -326,7 +313,7 @@ final class PartitionQueue {
     }
   }
 
-  /** Fails the rejected batch at the head of the queue, before the producer stops. */
+  /** Fails the rejected batch at the head of the queue, without freeing its sequences. */
   void failFirst() {
     Batch batch = sent.remove();
     fail(batch, batch.rejection);

@@ -65,6 +65,10 @@ final class Sender {
       this.queue = queue;
     }
 
+    boolean isRenewing() {
+      return pausedUntil == Time.NEVER;
+    }
+
     int windowShare(long now) {
       return now - queue.waitingSince() < STALLED ? queue.inFlight() : 0;
     }
@@ -142,7 +146,7 @@ final class Sender {
     int share = Math.max(2, 2 * settings.inFlightMax() / router.partitions());
     int partitionInFlightMax = Math.min(settings.inFlightMax(), share);
     long now = Time.now();
-    active.keySet().removeIf(PartitionQueue::isEmpty);
+    active.values().removeIf(route -> route.queue.isEmpty() && !route.isRenewing());
     int window = settings.inFlightMax();
     for (Route route : active.values()) {
       window -= route.windowShare(now);
@@ -171,13 +175,13 @@ final class Sender {
 
   /**
    * Chooses the stream for a partition's next batch, and returns whether it can be sent now. A
-   * batch that was cut off gets a stream of its own, so that a proxy's body limit applies to it
-   * alone.
+   * batch that was cut off, or is larger than any before, gets a stream of its own. There, a
+   * proxy's status 413 proves that the attempt stored nothing.
    */
   private boolean connect(Route route) {
     int partition = route.queue.partition;
     Node leader = topic.leader(partition);
-    boolean single = route.queue.nextWasCut();
+    boolean single = route.queue.nextGoesAlone();
     if (route.queue.inFlight() > 0 && (single || route.link.single)) {
       return false;
     }
@@ -196,6 +200,12 @@ final class Sender {
     PartitionQueue queue = route.queue;
     QuorumqException error = queue.rejection();
     if (error == null) {
+      return;
+    }
+    if (error.is("REQUEST_TOO_LARGE") && queue.isBlockedByOneBatch() && !settings.named()) {
+      // Its sequences can be neither used again nor skipped, but no other batch depends on them.
+      queue.failFirst();
+      renewIdentity(route);
       return;
     }
     boolean renewable = error.is("PRODUCER_EXPIRED") && !settings.named();
@@ -228,7 +238,7 @@ final class Sender {
     }
   }
 
-  /** Gives a partition that has forgotten this producer a new identity, which others can share. */
+  /** Gives a partition a new identity, which others can share. */
   private void renewIdentity(Route route) {
     long expiredId = route.queue.identityAt(0).getProducerId();
     if (renewal == null
@@ -243,8 +253,7 @@ final class Sender {
   }
 
   private void renewed(Route route, OpenProducerResponse opened) {
-    // A queue that ran empty meanwhile has a new route, and may have used the old identity again.
-    if (opened != null && active.get(route.queue) == route) {
+    if (opened != null) {
       route.queue.renew(identity(opened, 0));
     }
     route.pausedUntil = opened == null ? Time.now() + Time.SECOND : 0;
@@ -442,13 +451,12 @@ final class Sender {
     }
 
     private void unanswered(PartitionQueue queue, Batch batch, QuorumqException error) {
-      if (!BodyLimit.isCut(error)) {
+      batch.wasCut |= BodyLimit.isCut(error);
+      if (single && BodyLimit.isExceeded(error.getMessage())) {
+        // This says nothing about earlier attempts.
+        queue.rejected(batch, BodyLimit.error(call.node.endpoint));
+      } else {
         queue.retry(batch, !error.isOutcomeKnown());
-        return;
-      }
-      queue.cut(batch);
-      if (single && batch.cuts >= BodyLimit.CUTS_MAX && BodyLimit.isExceeded(error.getMessage())) {
-        queue.neverPasses(batch, BodyLimit.error(call.node.endpoint));
       }
     }
 
