@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"math"
+	"strings"
 	"testing"
 	"time"
 
@@ -79,6 +80,11 @@ func TestBodiesThatWouldChangeAreInvalid(t *testing.T) {
 	} {
 		t.Run(body, func(t *testing.T) { is(t, decodingError[order]([]byte(body)), ErrInvalidBody) })
 	}
+}
+
+func TestAnErrorNamesTheFieldAndNoWrongType(t *testing.T) {
+	text := decodingError[order]([]byte(`{"cents": 12.5}`)).Error()
+	equal(t, strings.Contains(text, "/cents") && !strings.Contains(text, "interface"), true)
 }
 
 func TestOnlyNullableTypesHoldNull(t *testing.T) {

@@ -36,7 +36,10 @@ func (JSONCodec) Marshal(value any) ([]byte, error) { return json.Marshal(value)
 // Unmarshal implements [Codec]. It ignores unknown fields and a byte order mark.
 func (JSONCodec) Unmarshal(body []byte, target any) error {
 	err := unmarshalRequiringFields(bytes.TrimPrefix(body, []byte("\ufeff")), target)
-	if e, ok := errors.AsType[*json.SemanticError](err); ok && e.GoType != nil && lacksJSONForm(e.GoType) {
+	e, ok := errors.AsType[*json.SemanticError](err)
+	if ok && e.GoType == reflect.TypeFor[any]() {
+		e.GoType = nil // It is the parameter's type of the function that sees every value, and not the field's.
+	} else if ok && e.GoType != nil && lacksJSONForm(e.GoType) {
 		return invalid("JSON cannot be decoded into %T: %w", target, err)
 	}
 	return err

@@ -25,6 +25,7 @@ import tools.jackson.databind.introspect.AnnotatedMember;
 import tools.jackson.databind.introspect.AnnotatedParameter;
 import tools.jackson.databind.introspect.NopAnnotationIntrospector;
 import tools.jackson.databind.json.JsonMapper;
+import tools.jackson.databind.module.SimpleModule;
 import tools.jackson.databind.type.LogicalType;
 
 /**
@@ -56,6 +57,7 @@ public final class JsonCodec implements ValueCodec {
             .annotationIntrospector(
                 AnnotationIntrospector.pair(
                     new RequiredPrimitives(), builder.annotationIntrospector()))
+            .addModule(new SimpleModule("quorumq").setDeserializerModifier(new TimesAsText()))
             .enable(MapperFeature.ACCEPT_CASE_INSENSITIVE_PROPERTIES)
             .enable(DeserializationFeature.FAIL_ON_NULL_FOR_PRIMITIVES)
             .enable(DeserializationFeature.FAIL_ON_TRAILING_TOKENS)

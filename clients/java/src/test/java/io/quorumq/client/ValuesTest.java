@@ -8,6 +8,7 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import com.fasterxml.jackson.annotation.JsonCreator;
+import com.fasterxml.jackson.annotation.JsonFormat;
 import com.fasterxml.jackson.annotation.JsonProperty;
 import java.math.BigDecimal;
 import java.time.Instant;
@@ -133,6 +134,16 @@ class ValuesTest {
         "{\"paidAt\":\"2027-01-02T03:04:05Z\",\"amount\":0.10}", stored(payment).valueAsString());
     String foreign = "{\"paidAt\": \"2027-01-02T04:04:05+01:00\", \"amount\": \"0.10\"}";
     assertEquals(payment, stored(foreign).valueAs(Payment.class));
+  }
+
+  @Test
+  void timeIsNumberOnlyWhereItsFormatSaysSo() {
+    record Stamped(@JsonFormat(shape = JsonFormat.Shape.NUMBER) Instant at) {}
+
+    StoredRecord millis = stored("{\"paidAt\": 1798797600000}");
+    assertThrows(InvalidBodyException.class, () -> millis.valueAs(Payment.class));
+    var stamped = new Stamped(Instant.ofEpochSecond(1_798_797_600));
+    assertEquals(stamped, stored(stamped).valueAs(Stamped.class));
   }
 
   @Test
