@@ -24,12 +24,10 @@ from node.base.rpc.field_masks import refuse_others
 from node.delivery.subscriptions.service import AdminSubscriptions
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.public_rows import subscription_info, topic_info
+from node.store.metadata.topics import queue_settings, subscription_settings
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.queues_pb2 import DeclareQueueRequest, DeclareQueueResponse, QueueInfo
 from quorumq.v1.routing_pb2 import DeclareExchangeRequest
-
-FIXED_IN_SUBSCRIPTION: Final = ("kind", "ordered_by_key", "message_groups")
-FIXED_IN_QUEUE: Final = ("auto_delete", "priority_max", "high_priority_from")
 
 _MISSING: Final = ("TOPIC_NOT_FOUND", "SUBSCRIPTION_NOT_FOUND", "EXCHANGE_NOT_FOUND")
 
@@ -92,7 +90,7 @@ async def find_subscription(
     deadline = Deadline.of(context)
     topic, row = await access.subscription(request.topic, request.name, None, deadline)
     info = subscription_info(access.catalog, topic, row, subscriptions.router.wall_ms())
-    asked = _named(request.config, FIXED_IN_SUBSCRIPTION)
+    asked = _named(request.config, subscription_settings.FIXED_FIELDS)
     _refuse_differences(f"subscription {row.name}", asked, request.config, info.config)
     # The creation may have been interrupted before it reached every partition.
     await subscriptions.begin(topic, row, deadline)
@@ -105,8 +103,9 @@ def kept_queue(request: DeclareQueueRequest, queue: QueueInfo) -> DeclareQueueRe
     records_arguments = request.config.HasField("arguments_json")
     if replaces_policy or records_arguments or queue.HasField("exclusive_node_id"):
         return None
+    named = _named(request.config, (*queue_settings.FIXED_FIELDS, "message_groups"))
     # These two decide whether messages are kept, so their absence counts too.
-    asked = {"stream", "auto_delete", *_named(request.config, (*FIXED_IN_QUEUE, "message_groups"))}
+    asked = {"stream", "auto_delete", *named}
     _refuse_differences(f"queue {queue.name}", asked, request.config, queue.config)
     return DeclareQueueResponse(queue=queue, already_existed=True)
 

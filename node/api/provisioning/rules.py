@@ -12,7 +12,6 @@ from copy import deepcopy
 
 from google.protobuf.message import Message
 
-from node.api.declarations import FIXED_IN_QUEUE, FIXED_IN_SUBSCRIPTION
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.field_masks import refuse_unknown_fields
 from node.store.metadata.protection import NOT_FOR_TEMPORARY_QUEUES, Protection
@@ -119,8 +118,8 @@ def _fixed_differences(current: Resource, wanted: Resource) -> Iterator[str]:
     if only_one_declared or queue_settings.queue_type(old) != queue_settings.queue_type(new):
         yield _contrast("type", type_of(current), type_of(wanted))
     yield from _differences(("topic", "subscription"), current, wanted)
-    yield from _differences(FIXED_IN_SUBSCRIPTION, current.delivery, wanted.delivery)
-    yield from _differences(FIXED_IN_QUEUE, old, new)
+    yield from _differences(subscription_settings.FIXED_FIELDS, current.delivery, wanted.delivery)
+    yield from _differences(queue_settings.FIXED_FIELDS, old, new)
     # A shared topic can become dedicated, but not the reverse.
     wants_shared = wanted.storage.placement == pb.PLACEMENT_SHARED
     if wants_shared and "placement" in storage_changes(current, wanted):

@@ -24,6 +24,7 @@ from node.store.metadata.topics.subscription_settings import (
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.admin_pb2 import SubscriptionConfig
 
+FIXED_FIELDS = "auto_delete", "priority_max", "high_priority_from"  # These cannot be altered.
 _TEN_YEARS_MS = 315_360_000_000
 TEXT_BYTES_MAX = 255
 _RANGES = {

@@ -100,6 +100,7 @@ _OFF_WHEN_EMPTY = (
 )
 
 
+FIXED_FIELDS = "kind", "ordered_by_key", "message_groups"  # These cannot be altered.
 DECLARED_FIELDS = ("declared", "policy")  # Only DeclareQueue sets these.
 FAILURE_FIELDS = "failed_attempts_max", "dead_letter_topic", "retry_delay_ms", "retry_delay_ms_max"
 
