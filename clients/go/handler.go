@@ -37,9 +37,10 @@ func (c *Consumer) serve(ctx, handlerCtx context.Context, concurrency int, handl
 	defer context.AfterFunc(c.ctx, cancel)()
 	p := &handlerPool{
 		consumer: c, handler: handler, ctx: handlerCtx,
-		slots: make(chan struct{}, concurrency), backlogs: map[string][]*Delivery{},
+		slots: make(chan struct{}, concurrency), idle: make(chan *Delivery), backlogs: map[string][]*Delivery{},
 	}
 	defer p.running.Wait()
+	defer close(p.idle)
 	for {
 		p.slots <- struct{}{}
 		d, err := c.receive(ctx, 1+concurrency-len(p.slots))
@@ -65,6 +66,7 @@ type handlerPool struct {
 	handler  Handler
 	ctx      context.Context
 	slots    chan struct{}
+	idle     chan *Delivery // Goroutines are reused, because growing a new one's stack costs more than decoding JSON.
 	running  sync.WaitGroup
 
 	mu       sync.Mutex
@@ -73,19 +75,31 @@ type handlerPool struct {
 
 // dispatch takes over the slot that the caller has acquired.
 func (p *handlerPool) dispatch(d *Delivery) {
-	key, hasKey := string(d.Key), d.Key != nil
-	if hasKey && p.join(key, d) {
+	if d.Key != nil && p.join(string(d.Key), d) {
 		<-p.slots
 		return
 	}
-	p.running.Go(func() {
-		defer func() { <-p.slots }()
-		for p.handle(d); hasKey; p.handle(d) {
-			if d = p.next(key); d == nil {
-				return
+	select {
+	case p.idle <- d:
+	default:
+		p.running.Go(func() {
+			p.work(d)
+			for next := range p.idle {
+				p.work(next)
 			}
+		})
+	}
+}
+
+// work handles a record and the backlog of its key, and then frees the slot.
+func (p *handlerPool) work(d *Delivery) {
+	defer func() { <-p.slots }()
+	key, hasKey := string(d.Key), d.Key != nil
+	for p.handle(d); hasKey; p.handle(d) {
+		if d = p.next(key); d == nil {
+			return
 		}
-	})
+	}
 }
 
 // join adds the record to the backlog of its key and returns true, or else marks the key as being handled.
