@@ -8,6 +8,7 @@ import pytest
 import pytest_asyncio
 
 from clients.conformance.driver import AdapterFailed, running_adapter
+from tests.languages.quick_start import succeeds
 from tests.languages.runners import (
     create_queue,
     end_job,
@@ -19,6 +20,7 @@ from tests.languages.runners import (
     stored,
 )
 from tests.languages.steps import SUBSCRIPTION, Library, background, fails, until_queue_has
+from tests.tidy.source import ROOT
 
 pytestmark = pytest.mark.language("java")
 
@@ -104,3 +106,18 @@ async def test_a_stub_leaves_a_node_that_has_died(java, cluster):
     await client.call("who_am_i")
     cluster.kill(1)
     await client.call("who_am_i")
+
+
+async def test_a_queue_is_created_with_the_default_start(cluster, observer, tmp_path):
+    """The adapter has no command for this shorthand."""
+    (tmp_path / "Create.java").write_text("""
+        void main() {
+          try (var client = io.quorumq.client.QuorumqClient.connect()) {
+            client.admin().createTopic("jobs");
+            client.admin().createQueue("jobs", "workers");
+          }
+        }
+    """)
+    java = ["java", "-XX:TieredStopAtLevel=1", f"@{ROOT}/clients/java/build/arguments"]
+    await succeeds([*java, "Create.java"], tmp_path, QUORUMQ_SERVERS=cluster.servers)
+    assert [one.name for one in await observer.admin.list_subscriptions("jobs")] == ["workers"]
