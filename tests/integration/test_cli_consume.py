@@ -194,12 +194,17 @@ async def test_a_stream_is_consumed_in_order_and_stops_at_what_fails(
     command = "read code; echo $QUORUMQ_OFFSET; exit $code"
     ended = await quorumq(cluster, "consume", topic, "q", "--exec", command)
     assert (ended.code, ended.out) == (failures.REFUSED, "0\n1\n2\n")
-    assert "the command ended with 3 at 0:2, and a stream subscription has no" in ended.err
+    assert "the command ended with 3 at 0:2, and the stream subscription has no" in ended.err
     lag = (await quorumq(cluster, "-o", "json", "lag", topic, "q")).json
     assert lag[0]["ack_floor"] == 2
-    assert (await quorumq(cluster, "consume", topic, "q", "--value", "--count", "2")).out == (
-        "3\n0\n"
-    )
+
+    letters = f"{topic}-dead"
+    await quorumq(cluster, "topic", "create", letters)
+    await quorumq(cluster, "subscription", "alter", topic, "q", "--dead-letter-topic", letters)
+    ended = await quorumq(cluster, "consume", topic, "q", "--exec", command, "--count", "2")
+    assert (ended.code, ended.out) == (0, "2\n3\n")
+    read = ("read", letters, "--from", "earliest", "--value", "--count", "1")
+    assert (await quorumq(cluster, *read)).out == "3\n"
 
 
 async def test_an_interrupted_command_gives_its_record_back(

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import shlex
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,7 @@ import pytest
 from node.cli.framework import failures
 from quorumq import connect
 from tests.integration.command import WITHIN_S, quorumq
+from tests.integration.watching import until_none
 from tests.real_nodes import cluster_fixture
 
 pytestmark = pytest.mark.longer
@@ -78,6 +80,15 @@ async def test_the_commands_of_the_page_lose_and_repeat_nothing(cluster, tmp_pat
         assert await drained(client, "held-orders", 1) == [order(8)]
 
 
+async def fail(record):
+    record.retry(reason="no cents")
+
+
+async def backlog_of(client):
+    (partition,) = (await client.admin.describe_subscription("payments", "ledger")).partitions
+    return partition.backlog_records
+
+
 async def test_the_commands_for_a_stream_name_and_skip_its_failing_record(cluster, tmp_path):
     async with asyncio.timeout(3 * WITHIN_S), await connect(cluster.servers) as client:
         await client.admin.create_topic("payments")
@@ -88,7 +99,12 @@ async def test_the_commands_for_a_stream_name_and_skip_its_failing_record(cluste
             for record in [await anext(consumer) for _ in range(19)]:
                 record.retry(reason="no cents") if record.offset == 17 else record.ack()
             (await anext(consumer)).retry(reason="no cents")
+            # The record may come again at any time before its cancellation.
+            failing = asyncio.create_task(consumer.run(fail))
             shown = {line: await run(cluster, line, tmp_path) for line in commands_in(FOR_STREAMS)}
+            await until_none(partial(backlog_of, client))
+            consumer.stop()
+            await failing
             for command in "subscription describe payments ledger", "trace payments 0:17":
                 assert "no cents" in shown[f"quorumq {command}"]
                 assert "record cancel default/payments ledger 0:17" in shown[f"quorumq {command}"]

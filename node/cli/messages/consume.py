@@ -98,8 +98,8 @@ def command(
 
     Exit code 0 acknowledges the record. Code 75 or termination by a signal schedules a retry. Codes
     126 and 127 (cannot execute) stop the consumer, but 126 is retried for records above 16 KiB. Any
-    other code dead-letters the record, which a queue without a dead-letter target keeps; on a
-    stream subscription it stops the consumer, as 126 always does there.
+    other code dead-letters the record, which a queue without a dead-letter target keeps. On a
+    stream subscription without a dead-letter topic it stops the consumer, as 126 does on any.
 
     Unsettled records are released on exit, which does not count as a failed attempt. The exception
     is a subscription with count_every_delivery, such as a named queue. There it counts for the
@@ -341,24 +341,32 @@ class Commands:
             record.retry(reason=f"exit code {exit_code}")
         elif exit_code:
             try:
-                self._give_up(record, exit_code)
-            except FeatureNotEnabled as error:  # A stream subscription has no dead letters.
+                await self._give_up(record, exit_code)
+            except FeatureNotEnabled as error:  # A stream would retry the record for ever.
                 text = (
                     f"the command ended with {exit_code} at {record.partition}:{record.offset}, and"
                     f" {error.message}. Exit code {RETRY} tries it again"
                 )
                 self._release_and_fail(record, error.reason, text)
 
-    def _give_up(self, record: ConsumedRecord, exit_code: int) -> None:
+    async def _give_up(self, record: ConsumedRecord, exit_code: int) -> None:
         """Warns of a dead letter, because a mere bug in the command also leads here."""
         if exit_code in self.discard_codes:
             record.discard()
             return
+        if not record.held.lease_id and not await self._has_dead_letter_topic():
+            raise FeatureNotEnabled("the stream subscription has no dead-letter topic")
         record.dead_letter(reason=f"exit code {exit_code}")
         failures.warn(
             f"the command ended with {exit_code} at {record.partition}:{record.offset}, so the"
             " record becomes a dead letter; see `quorumq dlq`"
         )
+
+    async def _has_dead_letter_topic(self) -> bool:
+        consumer = self.consumer
+        infos = await self.idle.client.admin.list_subscriptions(consumer.topic)
+        own = (info.config for info in infos if info.name == consumer.subscription)
+        return any(config.dead_letter_topic for config in own)
 
     def _release_and_fail(self, record: ConsumedRecord, reason: str, message: str) -> None:
         record.held.release_unseen(record)  # In a queue, the command has not run.
