@@ -17,6 +17,7 @@ from tests.simulation.removals.rpcs import confirm, over_grpc
 from tests.simulation.removals.scenes import (
     LIMIT_MS,
     BareTopic,
+    Condition,
     LargeTopic,
     Queue,
     Scene,
@@ -32,6 +33,8 @@ _QUERIES = ("Describe", "List", "ConsumerGroupDescribe", "ShareGroupDescribe")
 
 class _ConsumerGroup(Stream):
     """Has the name of its topic, as a share group does."""
+
+    lacks = Stream.lacks | Condition.PAUSED
 
     async def create(self):
         await _client(self).create_topic(self.name)
