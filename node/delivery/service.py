@@ -57,7 +57,7 @@ from node.log.read.request import MESSAGE_BYTES_MAX
 from node.log.read.reviews import IdleReviews
 from node.log.read.service import ReadService
 from node.store.metadata.catalog_access import CatalogAccess
-from node.store.metadata.objects.group_records import refuse_active_group
+from node.store.metadata.objects.group_refusals import refuse_active_group
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.read_only import require_writable
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic

@@ -28,8 +28,9 @@ from node.base.rpc.errors import RequestRefused, bad_request, check_within
 from node.base.rpc.paging import after_of, page_size, token_of
 from node.log.placement.dedication import dedicate
 from node.log.placement.pending_replication import PendingReplication
-from node.store.metadata.catalog_access import CatalogAccess, found, public_reason
+from node.store.metadata.catalog_access import CatalogAccess, found
 from node.store.metadata.partition_router import PartitionRouter, full_name
+from node.store.metadata.public_reasons import public_reason
 from node.store.metadata.public_rows import operation_message
 from node.store.metadata.shared.moving import refuse_replica_change
 from quorumq.v1 import admin_pb2 as pb

@@ -26,7 +26,8 @@ from node.delivery.subscriptions.views import SubscriptionViews
 from node.log.read.offsets import Offsets, check_start
 from node.store.metadata.catalog_access import CatalogAccess, check_subscription_name
 from node.store.metadata.first_subscription import with_default_start
-from node.store.metadata.objects.group_records import belongs_to_group, refuse_active_group
+from node.store.metadata.objects.group_records import belongs_to_group
+from node.store.metadata.objects.group_refusals import refuse_active_group
 from node.store.metadata.partition_router import PartitionRouter, full_name
 from node.store.metadata.public_rows import subscription_info
 from node.store.metadata.read_only import id_in

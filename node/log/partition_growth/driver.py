@@ -30,8 +30,9 @@ from node.base.rpc.errors import RequestRefused
 from node.log.partition_growth.subscriptions import AddedSubscriptions
 from node.partition.commands import FenceSlotMap, SlotMapFenced
 from node.store.metadata.assignment import assign_replicas
-from node.store.metadata.catalog_access import CatalogAccess, full_limit, public_reason
+from node.store.metadata.catalog_access import CatalogAccess, full_limit
 from node.store.metadata.partition_router import PartitionRouter, propose, topic_deleted
+from node.store.metadata.public_reasons import public_reason
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics.growth import refuse_growth
 from node.store.metadata.topics.model import Topic

@@ -19,10 +19,11 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
 from node.log.placement.choice import shared_factors
 from node.store.metadata.catalog import TopicCatalog
-from node.store.metadata.catalog_access import CatalogAccess, public_reason
+from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import topic_deleted
 from node.store.metadata.policies.matching import MATCHED_PER_TURN, policies_of
 from node.store.metadata.policies.topics import topic_factor
+from node.store.metadata.public_reasons import public_reason
 from node.store.metadata.read_only import read_only_state
 from node.store.metadata.shared.commands import BeginMove
 from node.store.metadata.shared.moving import exceeded_limit, refuse_move, staying_voters

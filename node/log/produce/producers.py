@@ -11,8 +11,8 @@ from node.base.counters import NodeCounters
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.partition.commands import OpenProducer, ProducerOpened
-from node.store.metadata.catalog_access import public_reason
 from node.store.metadata.partition_router import PartitionRouter, propose
+from node.store.metadata.public_reasons import public_reason
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics.model import Topic, is_topic_name
 from node.store.metadata.topics.producer_ids import ProducerIds

@@ -12,7 +12,7 @@ from node.log.read.offsets import check_number
 from node.partition import commands as c
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_access import CatalogAccess
-from node.store.metadata.objects.group_records import refuse_active_group
+from node.store.metadata.objects.group_refusals import refuse_active_group
 from node.store.metadata.partition_router import PartitionRouter, propose
 from node.store.metadata.read_only import stored_id
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic

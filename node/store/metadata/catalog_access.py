@@ -35,6 +35,7 @@ from node.store.metadata.objects import commands as o
 from node.store.metadata.objects.model import ALL_OBJECTS_BYTES_MAX, OBJECTS_MAX
 from node.store.metadata.partition_router import full_name, require_topic
 from node.store.metadata.protection import PROTECTED_REASON
+from node.store.metadata.public_reasons import public_reason
 from node.store.metadata.routing import commands as x
 from node.store.metadata.routing.apply import full_routing_limit
 from node.store.metadata.routing.filter_index import has_filters
@@ -69,26 +70,12 @@ _BATCHED_BYTES_MAX = 4 << 10  # of the settings and attributes in one command
 _BATCHED_FILTER_BYTES_MAX = 1 << 10
 _LATE_S = 0.01  # a grace period, in which a shared request can fail with a more specific error
 
-# The catalog's refusal reasons that have a different name in the public API.
-_PUBLIC_REASONS: dict[str, str] = {
-    c.CatalogReason.GROUP_NOT_FOUND: "TOPIC_NOT_FOUND",  # A topic has all its groups or none.
-    c.CatalogReason.NOT_FOUNDED: "NO_LEADER",  # The first entry is not written yet.
-    c.CatalogReason.MEMBER_GONE: "OPERATION_CONFLICT",
-    c.CatalogReason.MEMBER_NEEDED: "OPERATION_CONFLICT",
-    c.CatalogReason.MACHINE_VERSION: "OPERATION_CONFLICT",
-    c.CatalogReason.STALE: "OPERATION_CONFLICT",  # after retries until the deadline
-}
-
 # What creates each internal topic, for error messages.
 _CREATORS = {
     SHARED_TOPIC: "shared queue or stream",
     GROUPS_TOPIC: "Kafka group",
     MQTT_OWNERS_TOPIC: "MQTT client",
 }
-
-
-def public_reason(reason: str) -> str:
-    return _PUBLIC_REASONS.get(reason, str(reason))
 
 
 def check_subscription_name(name: str) -> None:

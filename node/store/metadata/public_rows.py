@@ -7,10 +7,10 @@ from functools import lru_cache
 from cluster.controller.model import Operation, OperationKind
 from node.base.rpc.errors import KIND_OF
 from node.store.metadata.catalog import TopicCatalog
-from node.store.metadata.catalog_access import public_reason
 from node.store.metadata.copies import former_names, is_inert
 from node.store.metadata.policies.active_controls import active_controls
 from node.store.metadata.protection import protected_by, topic_protection
+from node.store.metadata.public_reasons import public_reason
 from node.store.metadata.topics import subscription_settings
 from node.store.metadata.topics.model import Subscription, Topic
 from node.store.metadata.topics.replication import pending_factor
