@@ -55,6 +55,13 @@ _FAILURES = (
     QuorumqError,
     grpc.aio.AioRpcError,
 )
+_SCALE_OPTION = click.option(
+    "--scale",
+    type=click.FloatRange(min=0.001, max=1),
+    default=1.0,
+    show_default=True,
+    help="Fraction of the full number of records.",
+)
 _DECORATORS = (
     click.option("--json", "as_json", is_flag=True, help="One JSON line instead of a table."),
     click.option(
@@ -185,13 +192,7 @@ def storage_ratios(scenario: str, rounds: int, as_json: bool, **given: Any) -> N
 @main.command("clients", context_settings=_HELP)
 @click.argument("languages", nargs=-1, type=click.Choice(LANGUAGES[1:]))
 @click.option("--rounds", type=click.IntRange(1), default=5, show_default=True)
-@click.option(
-    "--scale",
-    type=click.FloatRange(min=0.001, max=1),
-    default=1.0,
-    show_default=True,
-    help="Fraction of the full number of records.",
-)
+@_SCALE_OPTION
 @click.option("--json", "as_json", is_flag=True, help="One JSON line instead of a table.")
 def client_ratios(languages: tuple[str, ...], rounds: int, scale: float, as_json: bool) -> None:
     """Alternate the client libraries on one cluster, and print their ratios to the Python client.
@@ -203,13 +204,7 @@ def client_ratios(languages: tuple[str, ...], rounds: int, scale: float, as_json
 @main.command("values", context_settings=_HELP)
 @click.argument("languages", nargs=-1, type=click.Choice(LANGUAGES))
 @click.option("--rounds", type=click.IntRange(1), default=3, show_default=True)
-@click.option(
-    "--scale",
-    type=click.FloatRange(min=0.001, max=1),
-    default=1.0,
-    show_default=True,
-    help="Fraction of the full number of records.",
-)
+@_SCALE_OPTION
 @click.option("--json", "as_json", is_flag=True, help="One JSON line instead of a table.")
 def value_costs(languages: tuple[str, ...], rounds: int, scale: float, as_json: bool) -> None:
     """Alternate raw bytes, typed values and traced values in each client library.
