@@ -85,7 +85,9 @@ class _Connection:
 
     def __init__(self, proxy, client, node) -> None:
         self.calls: dict[int, _Call] = {}  # by stream id
-        self._proxy, self._client, self._node = proxy, client, node
+        self._proxy = proxy
+        self._client = client
+        self._node = node
         self._decoder = hpack.Decoder()
         self._decoder.max_allowed_table_size = 1 << 20
         self._body_bytes: Counter[int] = Counter()  # by stream id

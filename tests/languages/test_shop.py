@@ -34,7 +34,9 @@ class Shop:
     """The programs, each with its own token, and the orders that the front has accepted."""
 
     def __init__(self, cluster, folder, http):
-        self.cluster, self.folder, self.http = cluster, folder, http
+        self.cluster = cluster
+        self.folder = folder
+        self.http = http
         self.ports = dict(zip(PROGRAMS, free_ports(len(PROGRAMS)), strict=True))
         self.processes = {}
         self.accepted = {}  # the price by order id

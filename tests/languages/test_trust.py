@@ -12,7 +12,9 @@ from clients.conformance.driver import LibraryError, running_adapter
 from tests.languages.certificates import IS_CA, authority, issue, names, tls_proxy
 from tests.languages.steps import Library, in_parallel
 
-ACCEPTED, MISMATCH, BAD_FILE = "accepted", "TLS_MISMATCH", "Argument"
+ACCEPTED = "accepted"
+MISMATCH = "TLS_MISMATCH"
+BAD_FILE = "Argument"
 HOST = "node.mq.test"
 NAMES = names(HOST, ip="127.0.0.1")
 ROOT, OTHER_ROOT = authority(), authority()

@@ -7,7 +7,9 @@ from tests.conformance.failing_streams import BAD
 from tests.integration.backups import values
 from tests.integration.watching import in_sync, until_none
 
-TOPIC, LETTERS, STREAM = "failing", "failing.letters", "audit"
+TOPIC = "failing"
+LETTERS = "failing.letters"
+STREAM = "audit"
 
 
 async def _check_retries(endpoint):

@@ -123,7 +123,9 @@ class MemoryStream(MemorySubscription):
 
     def _fail(self, at: SharedPartition, failure: pb.RecordFailure) -> None:
         """Counts an attempt, and gives the record up or sets the time of its retry."""
-        config, offset, retry = self.info.config, failure.offset, failure.settlement.retry
+        config = self.info.config
+        offset = failure.offset
+        retry = failure.settlement.retry
         backoff_ms = config.retry_delay_ms << min(failure.failed_attempts - 1, 40)
         delay_ms = min(backoff_ms, config.retry_delay_ms_max)
         if retry.HasField("delay_ms"):
